@@ -1,7 +1,7 @@
 # One image for each program, with BuildKit: docker build --target mqbroker -t mqbroker .
 # The other targets are mqnamesrv, rocketctl and operator. Each has one static program, without a shell or libc,
 # and can run with a read-only root file system. deploy/images.sh builds the same images without a Docker engine.
-FROM rust:1.95-bookworm AS build
+FROM rust:1.100-bookworm AS build
 WORKDIR /src
 COPY . .
 # A static glibc binary; its resolver needs only /etc/hosts and /etc/resolv.conf, which the container runtime provides.

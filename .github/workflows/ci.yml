@@ -89,9 +89,9 @@ jobs:
     - uses: actions/checkout@11d5960a326750d5838078e36cf38b85af677262 # v4.4.0
       with: {persist-credentials: false}
     - uses: actions/setup-java@cf277c60eb25467037889841efdb72551f06f6c3 # v4.9.1
-      with: {distribution: temurin, java-version: "17", cache: maven}
+      with: {distribution: temurin, java-version: "25", cache: maven}
     - uses: actions/setup-go@40f1582b2485089dde7abd97c1529aa768e1baff # v5.6.0
-      with: {go-version: stable, cache-dependency-path: "tests/**/go.sum"}
+      with: {go-version: "1.27", cache-dependency-path: "tests/**/go.sum"}
     - uses: Swatinem/rust-cache@6323deb102c322ba6fcbdcafc7e3dddab59af2b6 # v2.9.2
       with: {key: static}
     - uses: mamba-org/setup-micromamba@add3a49764cedee8ee24e82dfde87f5bc2914462 # v2.0.7
@@ -115,9 +115,9 @@ jobs:
     - uses: actions/checkout@11d5960a326750d5838078e36cf38b85af677262 # v4.4.0
       with: {persist-credentials: false}
     - uses: actions/setup-java@cf277c60eb25467037889841efdb72551f06f6c3 # v4.9.1
-      with: {distribution: temurin, java-version: "17", cache: maven}
+      with: {distribution: temurin, java-version: "25", cache: maven}
     - uses: actions/setup-go@40f1582b2485089dde7abd97c1529aa768e1baff # v5.6.0
-      with: {go-version: stable, cache-dependency-path: "tests/e2e/clients/go/go.sum"}
+      with: {go-version: "1.27", cache-dependency-path: "tests/e2e/clients/go/go.sum"}
     - uses: Swatinem/rust-cache@6323deb102c322ba6fcbdcafc7e3dddab59af2b6 # v2.9.2
       with: {key: static}
     - uses: mamba-org/setup-micromamba@add3a49764cedee8ee24e82dfde87f5bc2914462 # v2.0.7

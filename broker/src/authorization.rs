@@ -34,7 +34,7 @@ use protocol::message::{MessageRecordView, property};
 use protocol::{RemotingCommand, lite, request_code, response_code};
 use remoting::signature::SigningKey;
 use runtime::sync::Mutex;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -490,7 +490,7 @@ pub(crate) trait AccessControlledRequest {
 }
 
 /// The resources of one request.
-pub(crate) type AclResources<'a> = SmallVec<[RequestedAclResource<'a>; 2]>;
+pub(crate) type AclResources<'a> = SmallVec<RequestedAclResource<'a>, 2>;
 
 /// A request that has passed authorization. Only [`Principal::authorize`] creates this wrapper, and
 /// the request cannot be changed afterwards.
@@ -951,7 +951,7 @@ pub(crate) fn group_resource(group: &str) -> RequestedAclResource<'_> {
 /// The permissions that a consumer needs to read a topic in a group.
 pub(crate) fn consume_resources<'a>(group: &'a str, topic: &'a str) -> AclResources<'a> {
     let topic = resource(AclResourceType::Topic, topic.into(), AclActionSet::SUB);
-    smallvec![topic, group_resource(group)]
+    SmallVec::inline([topic, group_resource(group)])
 }
 
 /// Builds the resource for a topic or group that a request names. The queue of a lite topic is

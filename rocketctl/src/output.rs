@@ -197,7 +197,7 @@ pub(crate) fn format_duration(duration: Duration) -> String {
 pub(crate) fn time(ms: i64) -> String {
     match jiff::Timestamp::from_millisecond(ms) {
         Ok(at) if ms > 0 => at
-            .to_zoned(jiff::tz::TimeZone::system())
+            .to_zoned_datetime(jiff::tz::TimeZone::system())
             .strftime("%Y-%m-%d %H:%M:%S,%3f")
             .to_string(),
         _ => String::new(),

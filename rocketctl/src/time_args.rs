@@ -35,7 +35,7 @@ pub(crate) fn at(text: &str) -> Result<Timestamp> {
     };
     let local: DateTime = text.parse().with_context(invalid_time)?;
     Ok(local
-        .to_zoned(TimeZone::system())
+        .to_zoned_datetime(TimeZone::system())
         .with_context(invalid_time)?
         .timestamp())
 }

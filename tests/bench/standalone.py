@@ -3,7 +3,7 @@
 
     standalone.py PATH/TO/rocketctl [RUNS]
 
-Needs Linux, JDK 17 and Maven. Each run starts both sides in turn on empty directories. The first message is one that a remoting client has
+Needs Linux, JDK 25 and Maven. Each run starts both sides in turn on empty directories. The first message is one that a remoting client has
 routed, sent and pulled, once the gRPC port listens. Memory is the proportional set size of all processes right after it. Apache's two
 processes start together, without its dashboard, and with heaps that grow on demand; its own scripts would reserve 12 GiB.
 """

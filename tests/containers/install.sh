@@ -36,7 +36,7 @@ build() { # LANGUAGE FILE COMMAND...: puts the snippet into FILE, and runs COMMA
   echo "$stamp" >"$directory/stamp"
 }
 
-build java Snippet.java mvn -q -B org.apache.maven.plugins:maven-dependency-plugin:3.6.1:copy-dependencies -DoutputDirectory=lib
+build java Snippet.java mvn -q -B org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy-dependencies -DoutputDirectory=lib
 build go snippet_test.go go_static test -c -vet=off -o snippet .
 build python snippet.py python3 -m pip install --quiet --disable-pip-version-check --root-user-action ignore \
   --target lib --requirement requirements.txt

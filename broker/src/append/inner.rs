@@ -113,12 +113,12 @@ pub(crate) fn append_inner(
 ) -> Result<AppendResult, PutError> {
     // First decide where each message is stored, because each `PutMessage` below borrows from that
     // placement.
-    let mut placements: SmallVec<[MessagePlacement<'_>; 4]> = SmallVec::new();
+    let mut placements: SmallVec<MessagePlacement<'_>, 4> = SmallVec::new();
     for message in messages {
         placements.push(place(broker, message)?);
     }
 
-    let puts: SmallVec<[PutMessage<'_>; 4]> = messages
+    let puts: SmallVec<PutMessage<'_>, 4> = messages
         .iter()
         .zip(&placements)
         .map(|(message, placement)| PutMessage {

@@ -28,7 +28,7 @@ impl AccessControlledRequest for PublishAclRequest<'_> {
     }
 
     fn resources(&self) -> AclResources<'_> {
-        smallvec::smallvec![publish_resource(self.0)]
+        smallvec::SmallVec::inline([publish_resource(self.0)])
     }
 }
 

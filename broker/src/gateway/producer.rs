@@ -77,7 +77,7 @@ struct AppendedBatch {
     /// One response entry for each message.
     entries: Vec<SendResultEntry>,
     /// The messages that were appended.
-    pending: SmallVec<[PendingSend; 1]>,
+    pending: SmallVec<PendingSend, 1>,
     /// Whether a message was rejected because the master is handing over its role.
     is_handing_over: bool,
 }

@@ -230,7 +230,7 @@ impl AccessControlledRequest for ConsumerGroupAclRequest {
     }
 
     fn resources(&self) -> AclResources<'_> {
-        smallvec::smallvec![group_resource(&self.0)]
+        smallvec::SmallVec::inline([group_resource(&self.0)])
     }
 }
 

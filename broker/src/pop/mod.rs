@@ -125,7 +125,7 @@ pub(crate) struct PopResult {
     /// The number of messages that remain in the queues that this pop has read (upstream
     /// `restNum`).
     pub(crate) remaining_count: i64,
-    pub(crate) batches: SmallVec<[PoppedQueueBatch; 4]>,
+    pub(crate) batches: SmallVec<PoppedQueueBatch, 4>,
     /// The records as they are stored.
     pub(crate) records: BytesMut,
     /// The memory that is reserved for `records`, or `None` if the records are small. The
@@ -646,7 +646,7 @@ fn source_topics(
     broker: &BrokerState,
     request: &ValidatedPopRequest,
     retries_first: bool,
-) -> SmallVec<[(PopSourceTopicKind, Arc<Topic>); 3]> {
+) -> SmallVec<(PopSourceTopicKind, Arc<Topic>), 3> {
     let topics = broker.metadata.topics.table();
     let mut sources = SmallVec::new();
 
@@ -903,8 +903,8 @@ struct PopResultBuilder<'a> {
     memory: &'a mut Option<MemoryReservation>,
     /// If the memory budget has denied a reservation to this pop, the size of that reservation.
     memory_denied_bytes: Option<usize>,
-    batches: SmallVec<[PoppedQueueBatch; 4]>,
-    lease_changes: SmallVec<[(PopQueueId, PopLeaseChange); 4]>,
+    batches: SmallVec<PoppedQueueBatch, 4>,
+    lease_changes: SmallVec<(PopQueueId, PopLeaseChange), 4>,
     lease_encoder: PopLeaseRecordEncoder,
     message_count: usize,
     /// See [`PopResult::remaining_count`].

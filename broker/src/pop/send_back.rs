@@ -13,7 +13,7 @@ use broker_core::quota::QuotaLimiter;
 use protocol::constants::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX};
 use protocol::message::{MessageRecordView, find_property, property, set_property};
 use protocol::{request_code, response_code};
-use smallvec::smallvec;
+use smallvec::SmallVec;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
@@ -55,7 +55,7 @@ impl AccessControlledRequest for SendBackRequest {
     /// Returns only the consumer group as a resource to authorize. The permission on the topic is
     /// checked later, because the topic is known only once the message has been read.
     fn resources(&self) -> AclResources<'_> {
-        smallvec![group_resource(&self.group)]
+        SmallVec::inline([group_resource(&self.group)])
     }
 }
 

@@ -394,7 +394,7 @@ pub(crate) fn query_consume_time_span(
 fn time_text(millis: i64) -> String {
     let time = jiff::Timestamp::from_millisecond(millis)
         .unwrap_or_default()
-        .to_zoned(jiff::tz::TimeZone::system());
+        .to_zoned_datetime(jiff::tz::TimeZone::system());
     format!(
         "{}:{:03}",
         time.strftime("%Y-%m-%d#%H:%M:%S"),

@@ -13,7 +13,7 @@ use protocol::constants::{AUTO_CREATE_FIELD, RETRY_GROUP_TOPIC_PREFIX};
 use protocol::quota::Quota;
 use protocol::{RemotingCommand, request_code, response_code};
 use remoting::Connection;
-use smallvec::smallvec;
+use smallvec::SmallVec;
 
 use super::attributes;
 use super::handler::{
@@ -165,7 +165,7 @@ impl AccessControlledRequest for GroupCreation<'_> {
     }
 
     fn resources(&self) -> AclResources<'_> {
-        smallvec![group_resource(self.0)]
+        SmallVec::inline([group_resource(self.0)])
     }
 }
 

@@ -66,7 +66,7 @@ pub(crate) fn reset_offset(
     // offset at which the loss began is a *fork*. A group that had read past a fork is normally
     // rewound to the fork. But the offsets of this reset already refer to the current messages, so
     // exempt the group from that rewind.
-    for (queue, _) in new_offsets.iter() {
+    for queue in new_offsets.keys() {
         broker
             .state_log
             .exempt_from_forks(group, topic.name(), queue.queue_id);
@@ -135,7 +135,7 @@ fn reset_on_server(
 
     // Wake the waiting pulls even if the reset has not become durable, because it is already in
     // effect in memory.
-    for (queue, _) in new_offsets.iter() {
+    for queue in new_offsets.keys() {
         pull::wake(broker, topic.name(), queue.queue_id);
     }
     durability_result?;

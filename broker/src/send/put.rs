@@ -30,7 +30,7 @@ use protocol::message::{
 };
 use protocol::response_code;
 use protocol::send::SendHeader;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use store::{
     AppendPriority, AppendResult, ConsumeQueue, PutError, PutMessage, TIMER_TOPIC, TagsCode,
 };
@@ -97,7 +97,7 @@ impl AccessControlledRequest for ProducerSendRequest<'_> {
     }
 
     fn resources(&self) -> AclResources<'_> {
-        smallvec![publish_resource(&self.header.topic)]
+        SmallVec::inline([publish_resource(&self.header.topic)])
     }
 }
 
@@ -741,7 +741,7 @@ impl<'a> MessageAppender<'a> {
         // Now collect the final properties of all messages in `buffer`, one message after the
         // other. A message's `scanned` holds the byte ranges of its tags and keys. These ranges are
         // relative to the start of that message's properties, not to the start of `buffer`.
-        let mut entries: SmallVec<[BatchEntry<'_>; 16]> = SmallVec::new();
+        let mut entries: SmallVec<BatchEntry<'_>, 16> = SmallVec::new();
         let mut light_queue_counter = LightQueueCounter::default();
         for decoded in batch_messages(request.body) {
             let message =
@@ -802,7 +802,7 @@ impl<'a> MessageAppender<'a> {
         // The buffer is complete, so the messages can now borrow their properties from it.
         let queue = self.loaded_queue(&topic, queue_id)?;
         let all_properties = plain_text(buffer)?;
-        let mut messages: SmallVec<[PutMessage<'_>; 16]> = SmallVec::with_capacity(entries.len());
+        let mut messages: SmallVec<PutMessage<'_>, 16> = SmallVec::with_capacity(entries.len());
         for entry in &entries {
             let properties = &all_properties[entry.properties.clone()];
             messages.push(PutMessage {

@@ -10,7 +10,7 @@ use config::broker::BrokerConfig;
 use protocol::header::{RecallMessageRequestHeader, RecallMessageResponseHeader};
 use protocol::message::push_property;
 use protocol::{RemotingCommand, request_code, response_code};
-use smallvec::smallvec;
+use smallvec::SmallVec;
 use store::TIMER_DEL_UNIQKEY;
 
 use super::quotas::wait_for_send_quota;
@@ -40,7 +40,7 @@ impl AccessControlledRequest for RecallRequest {
     }
 
     fn resources(&self) -> AclResources<'_> {
-        smallvec![publish_resource(&self.topic)]
+        SmallVec::inline([publish_resource(&self.topic)])
     }
 }
 

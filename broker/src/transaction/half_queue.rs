@@ -139,7 +139,7 @@ impl MessageAppender<'_> {
         let ops = OpMessages::new(half, HalfMessageState::Finished, check_times);
         let properties = String::from_utf8_lossy(record.properties);
         let known_properties = scan(properties.as_bytes());
-        let mut messages: SmallVec<[BrokerProducedMessage<'_>; 4]> = SmallVec::new();
+        let mut messages: SmallVec<BrokerProducedMessage<'_>, 4> = SmallVec::new();
 
         // `commit_topic` is the message's real topic for a commit, and `None` otherwise. That topic
         // must exist, and must not have been deleted and recreated since the half message was
@@ -442,7 +442,7 @@ fn resume_failed(reason: &str) -> RequestError {
 /// offsets: that of the copy and that of its original. Each offset gets its own op message, because
 /// RocketMQ 4.9 reads only one offset per op message.
 struct OpMessages {
-    bodies: SmallVec<[String; 2]>,
+    bodies: SmallVec<String, 2>,
     properties: Cow<'static, str>,
 }
 

@@ -23,7 +23,7 @@ pub trait Clock: Send + Sync + 'static {
     /// Hour of the day (0–23) in local time, for `deleteWhen`.
     fn local_hour(&self) -> u8 {
         let now = jiff::Timestamp::from_millisecond(self.now_ms()).unwrap_or_default();
-        let hour = now.to_zoned(jiff::tz::TimeZone::system()).hour();
+        let hour = now.to_zoned_datetime(jiff::tz::TimeZone::system()).hour();
         u8::try_from(hour).unwrap_or(0)
     }
     /// Waits by calling `block`. That closure sleeps until other threads have made `is_done` true,

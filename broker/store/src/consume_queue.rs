@@ -629,11 +629,8 @@ impl ConsumeQueueStore {
         let read_len = self
             .disk
             .read_at(&file, &mut bytes, position - file_start)?;
-        out.extend(
-            bytes[..read_len]
-                .chunks_exact(UNIT)
-                .filter_map(CqUnit::decode),
-        );
+        let (units, _) = bytes[..read_len].as_chunks::<UNIT>();
+        out.extend(units.iter().filter_map(|unit| CqUnit::decode(unit)));
         Ok(())
     }
 

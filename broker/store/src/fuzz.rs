@@ -213,7 +213,7 @@ fn write_queue_files(
         if shape & 0x80 != 0 {
             // Make most units valid, so that the reader under test gets far before it meets an
             // error.
-            for (unit, bytes) in units.iter().zip(file.chunks_exact_mut(UNIT)) {
+            for (unit, bytes) in units.iter().zip(file.as_chunks_mut::<UNIT>().0) {
                 if bytes[0] & 3 != 0 {
                     bytes.copy_from_slice(&unit.encode());
                 }

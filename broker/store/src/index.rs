@@ -543,9 +543,8 @@ impl IndexFile {
         let mut slots = vec![0; self.layout.hash_slots as usize * 4];
         self.disk.read_at(&self.file, &mut slots, HEADER)?;
         let count = self.header.next_entry_number;
-        let is_out_of_range =
-            |slot: &[u8]| i32_at(slot, 0).is_none_or(|n| !(0..count).contains(&n));
-        if trusted_until.is_none() && !slots.chunks_exact(4).any(is_out_of_range) {
+        let is_out_of_range = |slot: &[u8; 4]| !(0..count).contains(&i32::from_be_bytes(*slot));
+        if trusted_until.is_none() && !slots.as_chunks().0.iter().any(is_out_of_range) {
             return Ok(());
         }
         tracing::warn!(path = %self.path.display(), entries = count - 1, "an index file is incomplete, rebuilding its chains");
@@ -592,7 +591,7 @@ impl IndexFile {
             let batch_len = read_len / ENTRY * ENTRY;
 
             let mut kept_count = 0;
-            for entry_bytes in buffer[..batch_len].chunks_exact_mut(ENTRY) {
+            for entry_bytes in buffer[..batch_len].as_chunks_mut::<ENTRY>().0 {
                 let Some(entry) = IndexEntry::decode(entry_bytes) else {
                     break;
                 };
@@ -919,7 +918,7 @@ impl IndexService {
     /// `newest` file.
     fn new_path(&self, newest: Option<&Arc<IndexFile>>) -> PathBuf {
         let now = jiff::Timestamp::from_millisecond(self.clock.now_ms()).unwrap_or_default();
-        let local = now.to_zoned(jiff::tz::TimeZone::system());
+        let local = now.to_zoned_datetime(jiff::tz::TimeZone::system());
         let mut number: u64 = local
             .strftime("%Y%m%d%H%M%S%3f")
             .to_string()

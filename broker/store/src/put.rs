@@ -92,7 +92,7 @@ pub struct AppendResult {
     /// Position after the last record.
     pub end_phy_offset: u64,
     /// The position of each message, in the order of the request.
-    pub records: SmallVec<[AppendedRecord; 4]>,
+    pub records: SmallVec<AppendedRecord, 4>,
 }
 
 /// A record that became visible to consumers.
@@ -114,5 +114,5 @@ pub struct DispatchedMessage {
     /// False for half messages, rollbacks of transactions and removals of light queues. Such
     /// records are in the log but in no queue, and listeners do not get them.
     pub(crate) in_consume_queue: bool,
-    pub(crate) index_key_hashes: SmallVec<[i32; 2]>,
+    pub(crate) index_key_hashes: SmallVec<i32, 2>,
 }

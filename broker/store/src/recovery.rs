@@ -128,7 +128,7 @@ fn min_end_by_files(log: &CommitLogSegments) -> Result<u64, StoreError> {
 pub(crate) fn index_hashes(
     record: &StoredRecord<'_>,
     key_prefix: i32,
-    out: &mut smallvec::SmallVec<[i32; 2]>,
+    out: &mut smallvec::SmallVec<i32, 2>,
 ) {
     if !record::is_indexed(record.sys_flag) {
         return;

@@ -418,7 +418,7 @@ impl TimerIndex {
                 break;
             }
 
-            for bytes in buffer[..read_len].chunks_exact(ENTRY_BYTES) {
+            for bytes in buffer[..read_len].as_chunks::<ENTRY_BYTES>().0 {
                 match TimerIndexEntry::decode(bytes) {
                     Some(entry) => visit(entry),
                     None => damaged_count += 1,

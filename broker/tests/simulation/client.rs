@@ -292,7 +292,7 @@ impl Clients {
         target: &Target,
         properties: &str,
     ) -> Option<(MessageId, RemotingCommand)> {
-        let group = Some(target.group).filter(|_| !self.topology.escapes());
+        let group = (!self.topology.escapes()).then_some(target.group);
         let id = self.ledger.lock().begin_send(group, (TOPIC, 0), None);
         let is_half = properties.starts_with("TRAN_MSG");
         let message = Self::message(id, (TOPIC, 0), properties, None)

@@ -315,11 +315,7 @@ impl MemoryPool {
     /// Counts `bytes` in this pool alone, if `fits` agrees. Returns the previous count.
     fn add_if(&self, bytes: usize, fits: impl Fn(&Self, usize) -> bool) -> Option<usize> {
         let add = |used| fits(self, used).then(|| used + bytes);
-        let before = self
-            .0
-            .counted_bytes
-            .fetch_update(SeqCst, SeqCst, add)
-            .ok()?;
+        let before = self.0.counted_bytes.try_update(SeqCst, SeqCst, add).ok()?;
         self.note_use(before + bytes);
         Some(before)
     }

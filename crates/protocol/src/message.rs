@@ -716,7 +716,8 @@ impl MessageId {
             _ => return None,
         };
 
-        for (byte, pair) in bytes.iter_mut().zip(digits.chunks_exact(2)) {
+        let (pairs, _) = digits.as_chunks::<2>();
+        for (byte, pair) in bytes.iter_mut().zip(pairs) {
             let high = (pair[0] as char).to_digit(16)?;
             let low = (pair[1] as char).to_digit(16)?;
             *byte = (high << 4 | low) as u8;

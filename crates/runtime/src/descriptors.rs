@@ -160,7 +160,7 @@ impl ClientPermit {
     fn acquire_within(budget: DescriptorBudget, overdraft: usize) -> Option<Self> {
         let limit = budget.clients(LONG_LIVED_FILES.load(Ordering::Relaxed)) + overdraft;
         let add_one = |count| (count < limit || is_simulated()).then_some(count + 1);
-        let update = CLIENT_PERMITS.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add_one);
+        let update = CLIENT_PERMITS.try_update(Ordering::Relaxed, Ordering::Relaxed, add_one);
         update.ok().map(|_| Self(()))
     }
 }

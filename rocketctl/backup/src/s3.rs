@@ -72,6 +72,7 @@ impl S3Settings {
     pub(crate) fn client(&self, url: &str) -> object_store::Result<AmazonS3> {
         // Install the crypto provider. An error only means that another part of the program has
         // installed one already.
+        #[expect(deprecated, reason = "ring has no post-quantum key exchange")]
         let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
 
         // Trust the private CAs of the settings, in addition to the system's certificates.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
+use k8s_openapi::jiff::Timestamp;
 use operator_core::api::{
     BrokerGroupStatus, BrokerStatus, BrokerStatusRole, RocketCluster, RocketClusterStatus,
 };
@@ -16,14 +17,14 @@ pub(super) fn show(clusters: &[RocketCluster]) {
     if clusters.is_empty() {
         say!("there is no RocketCluster in this namespace; use -n to select another namespace");
     }
-    let now = jiff::Timestamp::now();
+    let now = Timestamp::now();
     for cluster in clusters {
         print(&status_text(cluster, now));
     }
 }
 
 pub(super) fn show_plan(cluster: &RocketCluster) {
-    print(&plan_text(cluster, jiff::Timestamp::now()));
+    print(&plan_text(cluster, Timestamp::now()));
 }
 
 fn condition<'a>(status: &'a RocketClusterStatus, kind: &str) -> Option<&'a Condition> {
@@ -47,7 +48,7 @@ fn unobserved_text(cluster: &RocketCluster) -> String {
 }
 
 /// Formats the output of `kubectl rocket status` for one cluster.
-fn status_text(cluster: &RocketCluster, now: jiff::Timestamp) -> String {
+fn status_text(cluster: &RocketCluster, now: Timestamp) -> String {
     let Some(status) = observed_status(cluster) else {
         return unobserved_text(cluster);
     };
@@ -182,7 +183,7 @@ fn broker_state(broker: &BrokerStatus) -> &'static str {
 }
 
 /// One line for each thing that the operator is waiting for, with the time spent waiting.
-fn wait_lines(status: &RocketClusterStatus, now: jiff::Timestamp) -> String {
+fn wait_lines(status: &RocketClusterStatus, now: Timestamp) -> String {
     status
         .waiting
         .iter()
@@ -197,7 +198,7 @@ fn wait_lines(status: &RocketClusterStatus, now: jiff::Timestamp) -> String {
 
 /// Describes what the operator is doing with `cluster`, what it will do next, and what it is
 /// waiting for.
-fn plan_text(cluster: &RocketCluster, now: jiff::Timestamp) -> String {
+fn plan_text(cluster: &RocketCluster, now: Timestamp) -> String {
     let Some(status) = observed_status(cluster) else {
         return unobserved_text(cluster);
     };
@@ -289,7 +290,7 @@ mod tests {
     #[test]
     fn brokers_without_a_row_are_counted() {
         let mut cluster = rolling();
-        let now = jiff::Timestamp::UNIX_EPOCH;
+        let now = Timestamp::UNIX_EPOCH;
         let status = cluster.status.as_mut().unwrap();
         (status.desired_brokers, status.up_to_date_brokers) = (Some(300), Some(100));
         assert!(

@@ -63,8 +63,8 @@ pub(super) fn documents(text: &str) -> Result<Vec<Value>, YamlError> {
     let mut documents = Vec::new();
     while let Some((event, span)) = reader.next()? {
         match event {
-            Event::StreamStart | Event::StreamEnd | Event::DocumentEnd => {}
-            Event::DocumentStart(..) => reader.anchors.clear(),
+            Event::StreamStart { .. } | Event::StreamEnd { .. } | Event::DocumentEnd { .. } => {}
+            Event::DocumentStart { .. } => reader.anchors.clear(),
             node => documents.push(reader.read_value(node, span, 0)?),
         }
     }
@@ -88,7 +88,7 @@ where
     fn next(&mut self) -> Result<Option<(Event<'t>, Span)>, YamlError> {
         loop {
             match self.events.next().transpose().map_err(Box::new)? {
-                Some((Event::Comment(..), _)) => {}
+                Some((Event::Comment { .. }, _)) => {}
                 other => return Ok(other),
             }
         }
@@ -97,7 +97,9 @@ where
     /// The next node of a list or map; `None` at its end.
     fn next_child(&mut self) -> Result<Option<(Event<'t>, Span)>, YamlError> {
         let next = self.next()?;
-        Ok(next.filter(|(event, _)| !matches!(event, Event::SequenceEnd | Event::MappingEnd)))
+        Ok(next.filter(|(event, _)| {
+            !matches!(event, Event::SequenceEnd { .. } | Event::MappingEnd { .. })
+        }))
     }
 
     /// Converts the node that begins with `event` to JSON, and consumes the events of its children.
@@ -118,37 +120,43 @@ where
             return Err(YamlNodeError::TooLarge.at(line));
         }
 
-        let (value, anchor) = match event {
-            Event::Scalar(text, style, anchor, tag) => {
+        let (value, anchor_id) = match event {
+            Event::Scalar {
+                value: text,
+                style,
+                anchor_id,
+                tag,
+                ..
+            } => {
                 let value = scalar_to_json(&text, style, tag.as_deref());
-                (value.map_err(|e| e.at(line))?, anchor)
+                (value.map_err(|e| e.at(line))?, anchor_id)
             }
-            Event::Alias(anchor) => {
+            Event::Alias { anchor_id, .. } => {
                 // The parser has already rejected aliases of unknown anchors. But `anchors` gets an
                 // anchor only once the anchored value is complete. So if the anchor is missing,
                 // this alias is inside the value to which it refers.
-                let Some((value, anchored_value_count)) = self.anchors.get(&anchor) else {
+                let Some((value, anchored_value_count)) = self.anchors.get(&anchor_id) else {
                     return Err(YamlNodeError::RecursiveAnchor.at(line));
                 };
                 self.value_count += anchored_value_count;
                 return Ok(value.clone());
             }
-            Event::SequenceStart(_, anchor, _) => {
+            Event::SequenceStart { anchor_id, .. } => {
                 let mut items = Vec::new();
                 while let Some((event, span)) = self.next_child()? {
                     items.push(self.read_value(event, span, depth + 1)?);
                 }
-                (Value::Array(items), anchor)
+                (Value::Array(items), anchor_id)
             }
-            Event::MappingStart(_, anchor, _) => (self.read_map(depth)?, anchor),
+            Event::MappingStart { anchor_id, .. } => (self.read_map(depth)?, anchor_id),
             _ => return Err(YamlNodeError::MissingValue.at(line)),
         };
 
         // The anchor ID 0 means that the node has no anchor.
-        if anchor != 0 {
+        if anchor_id != 0 {
             let anchored_value_count = self.value_count - count_before;
             self.anchors
-                .insert(anchor, (value.clone(), anchored_value_count));
+                .insert(anchor_id, (value.clone(), anchored_value_count));
         }
         Ok(value)
     }
@@ -161,8 +169,10 @@ where
         let mut has_kind = false;
         while let Some((event, span)) = self.next_child()? {
             let line = span.start.line();
-            let is_merge_key =
-                matches!(&event, Event::Scalar(text, ScalarStyle::Plain, _, None) if text == "<<");
+            let is_merge_key = matches!(
+                &event,
+                Event::Scalar { value, style: ScalarStyle::Plain { .. }, tag: None, .. } if value == "<<"
+            );
             let key = self.read_value(event, span, depth + 1)?;
             let Some((event, span)) = self.next_child()? else {
                 return Err(YamlNodeError::MissingValue.at(line));
@@ -222,7 +232,7 @@ fn scalar_to_json(
     tag: Option<&Tag>,
 ) -> Result<Value, YamlNodeError> {
     let Some(tag) = tag else {
-        return if style == ScalarStyle::Plain {
+        return if matches!(style, ScalarStyle::Plain { .. }) {
             infer_plain_scalar(text)
         } else {
             Ok(text.into())

@@ -141,7 +141,7 @@ pub(super) fn parse_time(text: &str) -> Result<i64> {
     let local_time =
         DateTime::strptime("%Y-%m-%d#%H:%M:%S", date_time).with_context(invalid_time)?;
     let zoned = local_time
-        .to_zoned(TimeZone::system())
+        .to_zoned_datetime(TimeZone::system())
         .with_context(invalid_time)?;
     Ok(zoned.timestamp().as_millisecond() + ms.parse::<i64>().with_context(invalid_time)?)
 }
@@ -159,7 +159,7 @@ pub(super) fn seconds(ms: i64) -> String {
 fn local(ms: i64, pattern: &str) -> String {
     match jiff::Timestamp::from_millisecond(ms) {
         Ok(time) => time
-            .to_zoned(TimeZone::system())
+            .to_zoned_datetime(TimeZone::system())
             .strftime(pattern)
             .to_string(),
         Err(_) => ms.to_string(),

@@ -290,6 +290,7 @@ async fn running_sidecar_picks_up_a_private_ca_and_rotated_keys() {
     let certificate = tls::certificate();
     let chain = CertificateDer::from_pem_slice(certificate["tls.crt"].as_bytes()).unwrap();
     let key = PrivateKeyDer::from_pem_slice(certificate["tls.key"].as_bytes()).unwrap();
+    #[expect(deprecated, reason = "ring has no post-quantum key exchange")]
     let config = ServerConfig::builder_with_provider(crypto::ring::default_provider().into())
         .with_safe_default_protocol_versions()
         .unwrap()

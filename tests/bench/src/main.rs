@@ -57,7 +57,7 @@ fn main() {
 #[command(name = "bench", max_term_width = 120)]
 enum Cli {
     /// Compare our broker with Apache RocketMQ under the same load, and print the medians of the
-    /// paired ratios. Needs JDK 17 and Maven.
+    /// paired ratios. Needs JDK 25 and Maven.
     Compare(compare::BenchCompareArgs),
     /// Count the instructions, system calls and thread switches per message, and fail if they
     /// exceed their thresholds. Needs valgrind and strace.

@@ -16,15 +16,15 @@ if [ ! -s "$out" ]; then
   (cd "$here/grpc" && go_static build -o "$r/grpc-client" .)
   GOBIN=$r go_static install github.com/versity/versitygw/cmd/versitygw@v1.8.0
   for v in 4.9.8 5.3.3; do # clients do not need the JNI library of RocksDB
-    mvn -q -B -f "$here/java/pom.xml" org.apache.maven.plugins:maven-dependency-plugin:3.6.1:copy-dependencies -Drocketmq.version=$v \
+    mvn -q -B -f "$here/java/pom.xml" org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy-dependencies -Drocketmq.version=$v \
       -DoutputDirectory="$r/java/$v" -DincludeScope=runtime -DexcludeArtifactIds=rocketmq-rocksdb >&2
     javac -nowarn -cp "$r/java/$v/*" -d "$r/java/classes" "$here/java/Client.java" # both versions use the same source, so the second compilation replaces equal classes
   done
-  mvn -q -B -f "$here/../../clients/java/servers/pom.xml" org.apache.maven.plugins:maven-dependency-plugin:3.6.1:copy-dependencies \
+  mvn -q -B -f "$here/../../clients/java/servers/pom.xml" org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy-dependencies \
     -DoutputDirectory="$r/java/servers" -DincludeScope=runtime -Dout="$T/servers" >&2
   home=$(dirname "$(dirname "$(readlink -f "$(command -v javac)")")")
   "$home/bin/jlink" --strip-debug --no-header-files --no-man-pages --generate-cds-archive --output "$r/jre" \
-    --add-modules java.base,java.logging,java.management,java.naming,java.sql,java.xml,java.desktop,jdk.unsupported,jdk.crypto.ec,jdk.management >&2
+    --add-modules java.base,java.logging,java.management,java.naming,java.sql,java.xml,java.desktop,jdk.unsupported,jdk.management >&2
   # The libraries with which the runtime is linked, at the same paths, and the loader.
   find "$r/jre" \( -name '*.so' -o -name java \) ! -name 'libawt*' ! -name libsplashscreen.so ! -name libjsound.so ! -name 'lib*font*.so' ! -name liblcms.so ! -name libjavajpeg.so \
     -exec ldd {} + 2>/dev/null | awk '$2 == "=>" && $3 ~ /^\// {print $3} $1 ~ /^\/lib.*ld-/ {print $1}' | grep -v "$r" | sort -u |

@@ -1,6 +1,6 @@
 //! Options and files for the JVMs that run Apache's servers, tools and clients.
 
-/// The JVM options that Apache's remoting library and store need on JDK 17.
+/// The JVM options that Apache's remoting library and store need on JDK 25.
 pub const REFLECTION_OPTIONS: &[&str] = &[
     "--add-opens=java.base/java.nio=ALL-UNNAMED",
     "--add-opens=java.base/sun.nio.ch=ALL-UNNAMED",

@@ -83,7 +83,7 @@ pub struct RequestedAclResource<'a> {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RequiredAclPermissions<'a> {
     /// All resources that the request accesses.
-    pub resources: SmallVec<[RequestedAclResource<'a>; 2]>,
+    pub resources: SmallVec<RequestedAclResource<'a>, 2>,
     /// Whether only administrators may send the request. Applies to `plain_acl.yml` accounts.
     pub needs_admin: bool,
     /// Whether only super users may send the request. Applies to the users of RocketMQ 5.3.

@@ -38,7 +38,7 @@ pub enum SubscriptionFilter {
     /// Every message.
     All,
     /// Messages whose tag has one of these hashes, which are sign-extended to 64 bits and sorted.
-    Tags(SmallVec<[i64; INLINE_TAGS]>),
+    Tags(SmallVec<i64, INLINE_TAGS>),
     /// Like `Tags`, for a long tag list that is shared between requests.
     ManyTags(Arc<ParsedFilter<SubscriptionTagSet>>),
     /// Messages whose tag equals one of these tags, compared by name as well as by hash.
@@ -72,7 +72,7 @@ impl SubscriptionFilter {
         if expression.is_empty() || expression == SUBSCRIBE_ALL {
             return Ok(Self::All);
         }
-        let mut hashes: SmallVec<[i64; INLINE_TAGS]> = tag_names(expression)
+        let mut hashes: SmallVec<i64, INLINE_TAGS> = tag_names(expression)
             .map(|t| java_string_hash(t).into())
             .collect();
         if hashes.is_empty() {
@@ -131,12 +131,12 @@ fn tag_names(expression: &str) -> impl Iterator<Item = &str> {
 /// The tags of a subscription. Both lists are sorted.
 #[derive(Debug)]
 pub struct SubscriptionTagSet {
-    hashes: SmallVec<[i64; INLINE_TAGS]>,
+    hashes: SmallVec<i64, INLINE_TAGS>,
     names: Vec<Box<str>>,
 }
 
 impl SubscriptionTagSet {
-    fn parse(hashes: SmallVec<[i64; INLINE_TAGS]>, expression: &str) -> Arc<ParsedFilter<Self>> {
+    fn parse(hashes: SmallVec<i64, INLINE_TAGS>, expression: &str) -> Arc<ParsedFilter<Self>> {
         let mut names: Vec<Box<str>> = tag_names(expression).map(Box::from).collect();
         names.sort_unstable();
 

@@ -91,7 +91,7 @@ fn select_for_message(
     store: &MessageStore,
     arrival: &DispatchedMessage,
     budget: &StepBudget,
-) -> Option<SmallVec<[Arc<SuspendedPop>; 4]>> {
+) -> Option<SmallVec<Arc<SuspendedPop>, 4>> {
     let mut selected_pops = SmallVec::new();
     for group_pops in groups.values() {
         for pop in group_pops.values() {
@@ -167,7 +167,7 @@ impl SuspendedPopTable {
         // Select the oldest request for each queue. A request whose `queue_id` is `None` checks all
         // queues, so no further request is needed after it.
         let mut covered_queues = BTreeSet::new();
-        let mut selected_pops: SmallVec<[_; 4]> = SmallVec::new();
+        let mut selected_pops: SmallVec<_, 4> = SmallVec::new();
         for (_, pop) in group_pops.range(..end_id) {
             if covered_queues.insert(pop.criteria.queue_id) {
                 selected_pops.push(Arc::clone(pop));

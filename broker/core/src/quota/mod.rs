@@ -209,7 +209,7 @@ impl QuotaLimiter {
     fn take_permit(&self, kind: QuotaKind, limit: u64) -> Result<QuotaPermit, QuotaExceeded> {
         let increment = |count| (count < limit).then_some(count + 1);
         let usage = &self.counters(kind).usage;
-        match usage.fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment) {
+        match usage.try_update(Ordering::Relaxed, Ordering::Relaxed, increment) {
             Ok(_) => Ok(QuotaPermit {
                 counters: Arc::clone(&self.counters),
                 kind,

@@ -231,7 +231,7 @@ impl SlaveReplicaSet {
     /// position has advanced.
     pub fn evaluate(&self, end: u64, policy: &InSyncReplicaPolicy) -> bool {
         let slaves = self.slaves.lock();
-        let mut acked: smallvec::SmallVec<[u64; 8]> = slaves
+        let mut acked: smallvec::SmallVec<u64, 8> = slaves
             .iter()
             .map(|replica| replica.acked_offset.load(Ordering::Relaxed))
             .collect();

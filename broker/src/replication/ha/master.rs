@@ -289,7 +289,7 @@ async fn serve(context: &HaContext, stream: TcpStream, peer: SocketAddr) {
 /// waking the tasks of the slaves' connections. The tasks are woken only if a write cannot complete
 /// immediately.
 pub(super) fn send_new_data(ha: &HaService) {
-    let connections: SmallVec<[_; 4]> = ha
+    let connections: SmallVec<_, 4> = ha
         .slave_connections
         .lock()
         .iter()

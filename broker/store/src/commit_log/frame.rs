@@ -976,10 +976,8 @@ fn read_sidecar(log: &CommitLogSegments, base: u64) -> Vec<u32> {
         Vec::new()
     });
 
-    let mut offsets: Vec<u32> = bytes
-        .chunks_exact(4)
-        .map(|b| u32::from_be_bytes([b[0], b[1], b[2], b[3]]))
-        .collect();
+    let (fields, _) = bytes.as_chunks();
+    let mut offsets: Vec<u32> = fields.iter().copied().map(u32::from_be_bytes).collect();
     let is_increasing =
         offsets.first().is_none_or(|o| *o == 0) && offsets.windows(2).all(|w| w[0] < w[1]);
     if !is_increasing {

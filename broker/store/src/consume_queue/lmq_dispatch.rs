@@ -25,7 +25,7 @@ pub(crate) struct RecordLmqDispatchPlan {
     /// The number of names in the property [`NAMES`]. The count includes names that are not names
     /// of light queues.
     listed_queue_name_count: usize,
-    pub(crate) queues: SmallVec<[LmqDispatchTarget; 1]>,
+    pub(crate) queues: SmallVec<LmqDispatchTarget, 1>,
     /// Whether the record removes the queues in [`Self::queues`], instead of being added to them.
     pub(crate) is_queue_removal: bool,
 }

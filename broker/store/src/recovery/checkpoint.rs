@@ -44,8 +44,9 @@ impl StoreCheckpoint {
             self.master_flushed_offset,
             self.confirm_phy_offset,
         ];
-        for (chunk, field) in bytes.chunks_exact_mut(8).zip(fields) {
-            chunk.copy_from_slice(&field.to_be_bytes());
+        let (chunks, _) = bytes.as_chunks_mut();
+        for (chunk, field) in chunks.iter_mut().zip(fields) {
+            *chunk = field.to_be_bytes();
         }
         bytes
     }
@@ -204,8 +205,9 @@ pub fn boot_id() -> [u8; 16] {
             .bytes()
             .filter_map(|b| char::from(b).to_digit(16).map(|d| d as u8))
             .collect();
-        for (byte, pair) in id.iter_mut().zip(digits.chunks_exact(2)) {
-            *byte = pair[0] << 4 | pair[1];
+        let (pairs, _) = digits.as_chunks();
+        for (byte, [high, low]) in id.iter_mut().zip(pairs) {
+            *byte = high << 4 | low;
         }
     }
     id

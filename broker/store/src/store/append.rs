@@ -38,7 +38,7 @@ impl MessageStore {
         priority: AppendPriority,
         messages: &[PutMessage<'_>],
     ) -> Result<AppendResult, PutError> {
-        let mut encoded = SmallVec::<[_; 1]>::new();
+        let mut encoded = SmallVec::<_, 1>::new();
         let result = self
             .check_writable(priority, || payload_bytes(messages))
             .map_err(PutError::from)
@@ -69,7 +69,7 @@ impl MessageStore {
     ) -> Result<AppendResult, PutError> {
         let before = before.as_slice();
         let all_messages = [before, messages, &[after]].concat();
-        let mut encoded = SmallVec::<[_; 1]>::new();
+        let mut encoded = SmallVec::<_, 1>::new();
 
         let mut result = self
             .check_writable(priority, || payload_bytes(&all_messages))
@@ -120,7 +120,7 @@ impl MessageStore {
         &self,
         messages: &[PutMessage<'a>],
         body_limit: usize,
-        encoded: &mut SmallVec<[EncodedRecord<'a>; 1]>,
+        encoded: &mut SmallVec<EncodedRecord<'a>, 1>,
     ) -> Result<(), PutError> {
         let record_limit = body_limit.saturating_add(record::RECORD_OVERHEAD);
         let mut light_queue_counts = crate::consume_queue::lmq_dispatch::BatchRecordCounts::new();
@@ -253,7 +253,7 @@ impl MessageStore {
         admit: impl FnOnce() -> Result<(), PutError>,
     ) -> Result<AppendResult, PutError> {
         let is_raft_log = self.is_raft_log();
-        let mut records = SmallVec::<[AppendedRecord; 4]>::with_capacity(messages.len());
+        let mut records = SmallVec::<AppendedRecord, 4>::with_capacity(messages.len());
 
         let mut guard = self.append_state.lock();
         let state = &mut *guard;
@@ -566,7 +566,7 @@ fn check_lengths(topic: &str, message: &PutMessage<'_>, body_limit: usize) -> Re
 
 /// Appends the index hashes of a message's unique key and keys to `hashes`.
 #[inline]
-fn add_index_key_hashes(message: &PutMessage<'_>, hashes: &mut SmallVec<[i32; 2]>) {
+fn add_index_key_hashes(message: &PutMessage<'_>, hashes: &mut SmallVec<i32, 2>) {
     let prefix = message.queue.index_key_prefix_hash();
     if !message.unique_key.is_empty() {
         hashes.push(record::index_hash(prefix, message.unique_key));

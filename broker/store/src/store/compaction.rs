@@ -137,8 +137,8 @@ fn has_record(unit: &CqUnit) -> bool {
 /// [`READ_BYTES`], unless the first record alone is larger.
 ///
 /// Returns the number of units in the batch, and the log position and size of each record.
-fn next_read_batch(units: &[CqUnit]) -> (usize, SmallVec<[(u64, u32); 64]>) {
-    let mut locations = SmallVec::<[(u64, u32); 64]>::new();
+fn next_read_batch(units: &[CqUnit]) -> (usize, SmallVec<(u64, u32), 64>) {
+    let mut locations = SmallVec::<(u64, u32), 64>::new();
     let mut total_bytes = 0;
     let mut unit_count = 0;
     for unit in units {

@@ -199,7 +199,7 @@ impl MessageStore {
             // only some of the bytes, so repeat it for the rest.
             let chunks = self.tail_cache.cursor().chunks(from, end);
             while from < end {
-                let mut slices: SmallVec<[IoSlice<'_>; 8]> = SmallVec::new();
+                let mut slices: SmallVec<IoSlice<'_>, 8> = SmallVec::new();
                 let mut position = from;
                 for chunk in chunks.iter().filter(|c| c.end() > from).take(MAX_SLICES) {
                     let piece = chunk.slice(position, end);

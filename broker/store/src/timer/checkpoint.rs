@@ -38,8 +38,9 @@ impl TimerCheckpoint {
             self.version_timestamp,
             self.version_counter,
         ];
-        for (chunk, field) in bytes.chunks_exact_mut(8).zip(fields) {
-            chunk.copy_from_slice(&field.to_be_bytes());
+        let (chunks, _) = bytes.as_chunks_mut();
+        for (chunk, field) in chunks.iter_mut().zip(fields) {
+            *chunk = field.to_be_bytes();
         }
         bytes
     }

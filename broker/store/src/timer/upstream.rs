@@ -200,9 +200,8 @@ impl ApacheTimerWheelFiles {
             }
 
             // A slot begins with its slot number, which is positive only if the slot is in use.
-            let numbers = buffer[..read_len]
-                .chunks_exact(SLOT)
-                .filter_map(|slot| i64_at(slot, 0));
+            let (slots, _) = buffer[..read_len].as_chunks::<SLOT>();
+            let numbers = slots.iter().filter_map(|slot| i64_at(slot, 0));
             slot_numbers.extend(numbers.filter(|number| *number > 0));
             position += read_len as u64;
         }
@@ -220,7 +219,7 @@ impl ApacheTimerWheelFiles {
 
             'file: loop {
                 let read_len = read_full_at(&file, &mut buffer, position)?;
-                for bytes in buffer[..read_len].chunks_exact(UNIT) {
+                for bytes in buffer[..read_len].as_chunks::<UNIT>().0 {
                     match TimerLogUnit::decode(bytes) {
                         Some(unit) => visit(unit),
                         None => break 'file,

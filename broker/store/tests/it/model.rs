@@ -192,7 +192,7 @@ fn lose(
     files(&root.join("consumequeue"), &mut queue_files);
     for path in queue_files {
         let mut bytes = fs::read(&path).unwrap();
-        for unit in bytes.chunks_exact_mut(20) {
+        for unit in bytes.as_chunks_mut::<20>().0 {
             if i64_at(unit, 0) as u64 >= synced
                 && i32_at(unit, 8) != i32::MAX
                 && xorshift(&mut seed).is_multiple_of(3)

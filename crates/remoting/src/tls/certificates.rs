@@ -25,6 +25,7 @@ use tokio_rustls::rustls::{
 use super::settings::{ClientAuth, TlsCertificateSettings, TlsSettings, TlsSetupError};
 use super::{ClientTlsPemBundle, LoadedTlsConfig, encrypted_key};
 
+#[expect(deprecated, reason = "ring has no post-quantum key exchange")]
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
@@ -33,7 +34,7 @@ fn provider() -> Arc<CryptoProvider> {
 fn restricted_provider(settings: &TlsSettings) -> Result<Arc<CryptoProvider>, TlsSetupError> {
     let permits =
         |list: &[String], name: &str| list.is_empty() || list.iter().any(|item| item == name);
-    let mut provider = ring::default_provider();
+    let mut provider = Arc::unwrap_or_clone(provider());
 
     let mut supported_suites = Vec::new();
     provider.cipher_suites.retain(|suite| {

@@ -143,7 +143,7 @@ impl DisplayLocale {
         match self.zone.iana_name() {
             Some(name) => name.to_owned(),
             None => Timestamp::now()
-                .to_zoned(self.zone.clone())
+                .to_zoned_datetime(self.zone.clone())
                 .strftime("UTC%:z")
                 .to_string(),
         }
@@ -181,7 +181,7 @@ impl DisplayLocale {
     fn format_exact(&self, ms: i64) -> Option<String> {
         let time = Timestamp::from_millisecond(ms).ok()?;
         Some(
-            time.to_zoned(self.zone.clone())
+            time.to_zoned_datetime(self.zone.clone())
                 .strftime("%Y-%m-%d %H:%M:%S")
                 .to_string(),
         )
@@ -241,7 +241,7 @@ impl DisplayLocale {
 
         // Anything else must be a date. The parser expects a `T` before the time of day.
         let time: DateTime = text.replace(' ', "T").parse().ok()?;
-        let zoned_time = time.to_zoned(self.zone.clone()).ok()?;
+        let zoned_time = time.to_zoned_datetime(self.zone.clone()).ok()?;
         Some(zoned_time.timestamp().as_millisecond())
     }
 

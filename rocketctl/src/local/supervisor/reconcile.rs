@@ -348,7 +348,7 @@ impl Supervisor {
 
         let states = self.status_store.state().pods;
         ObservedCluster {
-            now: jiff::Timestamp::now(),
+            now: k8s_openapi::jiff::Timestamp::now(),
             stateful_sets,
             records: self.applied_objects.records.clone(),
             pods: states.iter().filter_map(|p| self.observe_pod(p)).collect(),

@@ -34,7 +34,7 @@ pub(super) const MAX_ENTRY: usize = 11 + 2 * (32 + 8 * LEVELS) + MAX_TOPIC + TRA
 
 /// The skip list links of a unit. Each link is a position in the journal. The link of level `l`
 /// points to the newest earlier unit for which `offset + 1` is a multiple of `16^l`.
-pub(super) type LightQueueSkipListLinks = SmallVec<[u64; LEVELS]>;
+pub(super) type LightQueueSkipListLinks = SmallVec<u64, LEVELS>;
 
 /// Number of links of the unit with this offset.
 pub(super) fn levels(offset: i64) -> usize {
@@ -88,8 +88,8 @@ impl LightQueueState {
 
     pub(super) fn links(&self, levels: usize) -> LightQueueSkipListLinks {
         let upper = self.upper_skip_links.as_deref().unwrap_or(&[0; LEVELS - 1]);
-        let mut links = LightQueueSkipListLinks::from_slice(&[self.last_unit_journal_position]);
-        links.extend_from_slice(&upper[..levels - 1]);
+        let mut links = LightQueueSkipListLinks::inline([self.last_unit_journal_position]);
+        links.extend(&upper[..levels - 1]);
         links
     }
 
@@ -370,7 +370,7 @@ mod tests {
             tags_code: -1,
             store_timestamp: 7,
             is_first_in_queue: true,
-            links: LightQueueSkipListLinks::from_slice(&[1, 2, 3]),
+            links: LightQueueSkipListLinks::inline([1, 2, 3]),
         };
 
         let queue = "q".repeat(MAX_TOPIC);
