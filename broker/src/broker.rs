@@ -1074,14 +1074,19 @@ fn load_metadata(
         config_dir.join("messageRequestMode.json"),
         Arc::clone(&config_writer),
     )?;
-    let offsets = ConsumerOffsetManager::load_newer_file(
+    let mut offsets = ConsumerOffsetManager::load_newer_file(
         &config_dir,
         raw_config.enable_lmq,
         Arc::clone(clock),
     )?;
 
+    let shared_topics = Arc::new(topics);
+    if settings.memory_limit_bytes.is_some() {
+        offsets.count_queue_blocks_of(Arc::clone(&shared_topics));
+    }
+
     Ok(BrokerMetadata {
-        topics: Arc::new(topics),
+        topics: shared_topics,
         groups: Arc::new(groups),
         offsets: Arc::new(offsets),
         request_modes: Arc::new(request_modes),

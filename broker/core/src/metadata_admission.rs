@@ -5,6 +5,7 @@
 //! administrator and without access control, and no share applies then. The tables' own limits are
 //! checked separately, and apply to everybody.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use config::broker::BrokerConfig;
@@ -17,11 +18,25 @@ use crate::metadata::shares::{
 };
 use crate::metadata::subscription::{MAX_AUTO_CREATED_GROUPS, may_auto_create};
 use crate::metadata::topic::{extra_queue_blocks, is_group_topic};
+use crate::pop::PopSourceTopicKind;
 use crate::state::BrokerState;
 
 /// Separates the two parts of a charge's name, such as a group and a topic. No name of a topic or
 /// light queue contains this character.
 const PAIR_SEPARATOR: char = '/';
+
+/// The name of the charge for a group's offsets in one block of a topic's queues. The first block
+/// has the number 0.
+fn offset_charge_name(group: &str, topic: &str, block: usize) -> String {
+    format!("{group}{PAIR_SEPARATOR}{topic}{PAIR_SEPARATOR}{block}")
+}
+
+/// The inverse of [`offset_charge_name`].
+fn parse_offset_charge_name(name: &str) -> Option<(&str, &str, usize)> {
+    let (pair, block) = name.rsplit_once(PAIR_SEPARATOR)?;
+    let (group, topic) = pair.rsplit_once(PAIR_SEPARATOR)?;
+    Some((group, topic, block.parse().ok()?))
+}
 
 impl BrokerState {
     /// Checks that `user` may create the topic, unless the topic exists.
@@ -72,10 +87,74 @@ impl BrokerState {
             return Ok(());
         }
 
-        for block in self.extra_queue_blocks_of(topic)..extra_queue_blocks(queue_count) {
+        let new_blocks = self.extra_queue_blocks_of(topic)..extra_queue_blocks(queue_count);
+        for block in new_blocks.clone() {
             let name = format!("{topic}{PAIR_SEPARATOR}{block}");
             shares.admit(user, &name, Creation::Immediate, usage)?;
         }
+        self.admit_growth_of_offsets(user, topic, new_blocks)
+    }
+
+    /// Checks that `user` has room for the offsets that the groups of a topic will have in these new
+    /// extra blocks of queues.
+    fn admit_growth_of_offsets(
+        &self,
+        user: &str,
+        topic: &str,
+        new_blocks: Range<usize>,
+    ) -> Result<(), ShareUsedUp> {
+        if new_blocks.is_empty() || self.metadata.topics.table().get(topic).is_none() {
+            return Ok(());
+        }
+
+        let offsets = &self.metadata.offsets;
+        let groups = offsets.groups_paired_with(topic);
+        let (table, usage) = self.offset_table(&self.node.config(), false);
+        for group in &groups {
+            for extra_block in new_blocks.clone() {
+                let name = offset_charge_name(group, topic, extra_block + 1);
+                table.admit(user, &name, Creation::Immediate, usage)?;
+            }
+        }
+
+        offsets.expect_queue_blocks(groups.len() * new_blocks.len());
+        Ok(())
+    }
+
+    /// Checks that `user` has room for the retry topic that the broker may create later, when a
+    /// message that the group pops from `topic` is not acknowledged.
+    ///
+    /// Only light queues and retry topics are checked. For other topics, the user's share of the
+    /// offsets already limits the number of retry topics.
+    pub fn admit_pop_retry_topic(
+        &self,
+        user: Option<&str>,
+        group: &str,
+        topic: &str,
+    ) -> Result<(), ShareUsedUp> {
+        let Some(user) = user else {
+            return Ok(());
+        };
+        let shares = &self.metadata.shares;
+        let is_checked =
+            store::is_light_queue(topic) || topic.starts_with(RETRY_GROUP_TOPIC_PREFIX);
+        if !is_checked
+            || !shares.group_topics.has_memory_limit()
+            || self.has_pop_retry_topic(group, topic)
+        {
+            return Ok(());
+        }
+
+        let pair = format!("{group}{PAIR_SEPARATOR}{topic}");
+        if shares.expected_retry_topics.lock().contains(&pair) {
+            return Ok(());
+        }
+
+        let usage = self.group_topic_usage();
+        shares
+            .group_topics
+            .admit(user, &pair, Creation::Immediate, usage)?;
+        shares.expected_retry_topics.lock().insert(pair);
         Ok(())
     }
 
@@ -153,10 +232,25 @@ impl BrokerState {
             return Ok(());
         }
 
-        // A pull stores an offset only when it finds a message, which may be much later.
+        self.charge_offsets(config, user, group, topic)
+    }
+
+    /// Charges a new pair of group and topic to `user`, with one entry for each block of queues.
+    #[cold]
+    fn charge_offsets(
+        &self,
+        config: &BrokerConfig,
+        user: &str,
+        group: &str,
+        topic: &str,
+    ) -> Result<(), ShareUsedUp> {
         let (table, usage) = self.offset_table(config, store::is_light_queue(topic));
-        let pair = format!("{group}{PAIR_SEPARATOR}{topic}");
-        table.admit(user, &pair, Creation::Deferred, usage)
+        for block in 0..=self.metadata.offsets.extra_blocks_per_pair(topic) {
+            // A pull stores an offset only when it finds a message, which may be much later.
+            let name = offset_charge_name(group, topic, block);
+            table.admit(user, &name, Creation::Deferred, usage)?;
+        }
+        Ok(())
     }
 
     /// Whether the table of offsets is crowded, and the group has no offsets for the topic yet. A
@@ -197,9 +291,7 @@ impl BrokerState {
 
         let has_topic = |topic: &str| metadata.topics.table().get(topic).is_some();
         shares.topics.release(self.topic_usage(), has_topic);
-        shares
-            .group_topics
-            .release(self.group_topic_usage(), has_topic);
+        self.release_group_topic_shares();
 
         let has_block = |name: &str| {
             name.rsplit_once(PAIR_SEPARATOR)
@@ -229,14 +321,51 @@ impl BrokerState {
             .light_queues
             .release(self.light_queue_usage(), has_queue);
 
-        let has_offsets = |pair: &str| {
-            pair.rsplit_once(PAIR_SEPARATOR)
-                .is_some_and(|(group, topic)| metadata.offsets.contains(group, topic))
+        if self.node.config().has_access_control() {
+            metadata.offsets.recount_queue_blocks();
+        }
+        let has_offsets = |name: &str| {
+            parse_offset_charge_name(name).is_some_and(|(group, topic, block)| {
+                metadata.offsets.contains(group, topic)
+                    && block <= metadata.offsets.extra_blocks_per_pair(topic)
+            })
         };
         for is_for_light_queues in [false, true] {
             let (table, usage) = self.offset_table(&self.node.config(), is_for_light_queues);
             table.release(usage, has_offsets);
         }
+    }
+
+    /// Gives up the room for retry topics that are no longer expected, and releases the charges for
+    /// retry and dead-letter topics that neither exist nor are expected.
+    fn release_group_topic_shares(&self) {
+        let shares = &self.metadata.shares;
+        shares.expected_retry_topics.lock().retain(|pair| {
+            pair.rsplit_once(PAIR_SEPARATOR)
+                .is_some_and(|(group, topic)| {
+                    self.pop_leases.find(group, topic).is_some()
+                        && !self.has_pop_retry_topic(group, topic)
+                })
+        });
+
+        // A charge has the name of a topic, or of the pair whose pop retry topic it is for.
+        let exists = |name: &str| match name.rsplit_once(PAIR_SEPARATOR) {
+            Some((group, topic)) => {
+                let is_expected = shares.expected_retry_topics.lock().contains(name);
+                is_expected || self.has_pop_retry_topic(group, topic)
+            }
+            None => self.metadata.topics.table().get(name).is_some(),
+        };
+        shares
+            .group_topics
+            .release(self.group_topic_usage(), exists);
+    }
+
+    fn has_pop_retry_topic(&self, group: &str, topic: &str) -> bool {
+        let table = self.metadata.topics.table();
+        [PopSourceTopicKind::Retry, PopSourceTopicKind::RetryV2]
+            .iter()
+            .any(|kind| table.get(&kind.topic(group, topic)).is_some())
     }
 
     fn topic_usage(&self) -> TableUsage {
@@ -249,7 +378,8 @@ impl BrokerState {
     }
 
     fn group_topic_usage(&self) -> TableUsage {
-        let entries = self.metadata.topics.table().group_topic_count();
+        let expected_count = self.metadata.shares.expected_retry_topics.lock().len();
+        let entries = self.metadata.topics.table().group_topic_count() + expected_count;
         TableUsage {
             limit: GROUP_TOPIC_CAPACITY,
             entries,

@@ -81,6 +81,8 @@ pub(crate) fn validate(
         });
     } else {
         set_filter(broker, config, &mut pop, options.filter_type_and_expression)?;
+        let user = request.principal().ordinary_user();
+        broker.admit_pop_retry_topic(user, &request.group, &request.topic)?;
     }
 
     pop.quotas().admit_connection(options.quota_permits)?;

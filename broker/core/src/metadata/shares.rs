@@ -15,7 +15,7 @@
 //! memory limit, the capacity is at most what fits into the table's part of that memory. Only
 //! ordinary users are held to this lower capacity.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use config::broker::BrokerConfig;
 use runtime::sync::Mutex;
@@ -100,9 +100,14 @@ impl TableShares {
         }
     }
 
+    /// Whether the process has a memory limit.
+    pub(crate) fn has_memory_limit(&self) -> bool {
+        self.memory_capacity != usize::MAX
+    }
+
     /// Whether the table has neither a limit nor a memory limit, so that there is nothing to share.
     pub(crate) fn is_unlimited(&self, limit: usize) -> bool {
-        limit == usize::MAX && self.memory_capacity == usize::MAX
+        limit == usize::MAX && !self.has_memory_limit()
     }
 
     /// Whether new entries are charged to their users.
@@ -190,6 +195,9 @@ pub struct MetadataShares {
     pub(crate) topics: TableShares,
     /// Retry and dead-letter topics.
     pub(crate) group_topics: TableShares,
+    /// The pairs of group and topic for which [`Self::group_topics`] keeps room for a pop retry
+    /// topic. Lock order: take this lock after the lock of a [`TableShares`].
+    pub(crate) expected_retry_topics: Mutex<HashSet<String>>,
     pub(crate) groups: TableShares,
     pub(crate) offsets: TableShares,
     pub(crate) light_queues: TableShares,
@@ -224,8 +232,9 @@ impl MetadataShares {
                 GROUP_TOPIC_CAPACITY,
                 6 << 10,
             ),
+            expected_retry_topics: Mutex::default(),
             groups: table("consumer groups", MAX_AUTO_CREATED_GROUPS, 1 << 10),
-            // Statistics, and the committed and pulled offsets of eight queues.
+            // Statistics and the offsets of eight queues, or offsets and leases in an extra block.
             offsets: table(
                 "consumer offsets (maxConsumerOffsets)",
                 limit_of(defaults.max_consumer_offsets),

@@ -107,6 +107,10 @@ fn with_json(code: i32, body: &serde_json::Value) -> RemotingCommand {
     RemotingCommand::request(code).with_body(body.to_string().into_bytes())
 }
 
+fn with_queues(topic: &str, count: &str) -> RemotingCommand {
+    create(topic).with_ext("writeQueueNums", count.to_owned())
+}
+
 fn create_group(group: &str) -> RemotingCommand {
     let config = json!({"groupName": group});
     with_json(code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, &config)
@@ -184,8 +188,6 @@ async fn one_user_cannot_use_up_the_memory_with_retry_topics() {
 async fn one_user_cannot_use_up_the_memory_with_queues() {
     // This leaves room for 128 blocks of 16 queues, and a user's share of them is 4 blocks.
     let rig = SharedBroker::with_small_tables(Some(32 * SMALL_MEMORY)).await;
-    let with_queues =
-        |topic: &str, count: &str| create(topic).with_ext("writeQueueNums", count.to_owned());
     let template = with_queues("template", "1600").with_ext("perm", "7");
     let group = json!({"groupName": "G", "retryQueueNums": 160});
     let create_group = with_json(code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, &group);
@@ -211,6 +213,65 @@ async fn one_user_cannot_use_up_the_memory_with_queues() {
 
     rig.assert_served("noisy", with_queues("b", "16")).await;
     rig.assert_served("quiet", with_queues("c", "80")).await;
+    rig.broker.shutdown().await;
+}
+
+#[apply(simulated_test!)]
+async fn offsets_count_once_for_each_block_of_queues() {
+    // Each pair on this topic counts as 10 entries, and the table is crowded at 48 entries.
+    let rig = SharedBroker::with_small_tables(Some(32 * SMALL_MEMORY)).await;
+    rig.assert_served("chief", with_queues("wide", "160")).await;
+    for number in 0..5 {
+        let group = format!("%LMQ%g{number}");
+        rig.assert_served("noisy", commit(&group, "wide")).await;
+    }
+
+    rig.assert_share_is_used_up([commit("%LMQ%new", "wide")])
+        .await;
+    rig.broker.state.release_metadata_shares();
+    rig.assert_share_is_used_up([commit("%LMQ%new", "wide")])
+        .await;
+
+    rig.assert_served("noisy", commit("%LMQ%g0", "wide")).await;
+    rig.assert_served("quiet", commit("%LMQ%g0", "T")).await;
+    rig.broker.shutdown().await;
+}
+
+#[apply(simulated_test!)]
+async fn adding_queues_needs_room_for_the_offsets_of_all_groups_of_the_topic() {
+    let rig = SharedBroker::with_small_tables(Some(32 * SMALL_MEMORY)).await;
+    for number in 0..10 {
+        let group = format!("%LMQ%g{number}");
+        rig.assert_served("noisy", commit(&group, "T")).await;
+    }
+
+    rig.assert_served("noisy", with_queues("T", "32")).await;
+    rig.assert_share_is_used_up([with_queues("T", "160")]).await;
+    rig.assert_served("chief", with_queues("T", "160")).await;
+    rig.broker.shutdown().await;
+}
+
+#[apply(simulated_test!)]
+async fn pops_from_light_queues_and_retry_topics_need_room_for_a_retry_topic() {
+    // This leaves room for 42 retry and dead-letter topics.
+    let rig = SharedBroker::with_small_tables(Some(4 * SMALL_MEMORY)).await;
+    rig.assert_served("chief", heartbeat("G")).await;
+    let is_refused = async |user: &str, topic: &str| {
+        let response = rig.client(user).call(pop("G", topic)).await;
+        is_share_used_up(&response)
+    };
+
+    let mut admitted_count = 0;
+    while !is_refused("noisy", &format!("%LMQ%q{admitted_count}")).await {
+        admitted_count += 1;
+        assert!(admitted_count < 42);
+    }
+    assert!(is_refused("noisy", "%RETRY%G").await);
+
+    let last_queue = format!("%LMQ%q{}", admitted_count - 1);
+    assert!(!is_refused("noisy", &last_queue).await);
+    assert!(!is_refused("noisy", "T").await);
+    assert!(!is_refused("quiet", "%LMQ%new").await);
     rig.broker.shutdown().await;
 }
 

@@ -143,6 +143,11 @@ impl ConsumerOffsetManager {
             if topic.starts_with(RETRY_GROUP_TOPIC_PREFIX) {
                 self.counts.on_retry_topics.fetch_add(1, Ordering::Relaxed);
             }
+
+            let extra_blocks = self.extra_blocks_per_pair(topic);
+            self.queue_blocks
+                .count
+                .fetch_add(extra_blocks, Ordering::Relaxed);
         }
 
         Arc::new(cell)

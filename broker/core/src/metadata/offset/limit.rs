@@ -91,7 +91,8 @@ impl ConsumerOffsetManager {
     /// How many offsets there are on light queues, or else on all other topics.
     ///
     /// With access control, offsets on retry topics are exempt from the limit. They are added even at
-    /// the limit, so one user could otherwise take the room of all others with them.
+    /// the limit, so one user could otherwise take the room of all others with them. The
+    /// [extra blocks of queues](super::queue_blocks) are always exempt.
     #[inline]
     pub(crate) fn usage(&self, config: &BrokerConfig, is_for_light_queues: bool) -> TableUsage {
         let counts = &self.counts;
@@ -103,15 +104,16 @@ impl ConsumerOffsetManager {
             };
         }
 
-        let exempt_entries = if config.has_access_control() {
+        let exempt_pairs = if config.has_access_control() {
             counts.on_retry_topics.load(Ordering::Relaxed)
         } else {
             0
         };
+        let extra_blocks = self.queue_blocks.count.load(Ordering::Relaxed);
         TableUsage {
             limit: limit_of(config.max_consumer_offsets),
-            entries: counts.on_topics.load(Ordering::Relaxed),
-            exempt_entries,
+            entries: counts.on_topics.load(Ordering::Relaxed) + extra_blocks,
+            exempt_entries: exempt_pairs + extra_blocks,
         }
     }
 
@@ -128,6 +130,7 @@ impl ConsumerOffsetManager {
             self.counts
                 .on_retry_topics
                 .store(retry_topics.count(), Ordering::Relaxed);
+            self.queue_blocks.request_recount();
         }
 
         self.counts

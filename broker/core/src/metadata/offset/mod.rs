@@ -22,6 +22,7 @@
 mod light;
 mod limit;
 mod logged;
+mod queue_blocks;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
@@ -39,6 +40,7 @@ use self::light::{
 use self::limit::ConsumerOffsetCounts;
 pub use self::limit::TooManyConsumerOffsets;
 pub(crate) use self::logged::{ConsumerOffsetRow, StateLogOffsetTable};
+use self::queue_blocks::PairQueueBlocks;
 use crate::config_file;
 use crate::config_file::ConfigFileWriter;
 use crate::metadata::merge;
@@ -157,6 +159,7 @@ pub struct ConsumerOffsetManager {
     /// Size of the file when it was last written.
     file_bytes: AtomicUsize,
     counts: ConsumerOffsetCounts,
+    queue_blocks: PairQueueBlocks,
 }
 
 #[derive(Debug, Default)]
@@ -322,6 +325,7 @@ impl ConsumerOffsetManager {
             state_log_resume_queue_offset: Mutex::new(first_newer_snapshot_offset),
             file_bytes: AtomicUsize::new(0),
             counts: ConsumerOffsetCounts::default(),
+            queue_blocks: PairQueueBlocks::default(),
             path,
             has_lmq_file_format: false,
             clock,
