@@ -2,17 +2,61 @@
 
 use config::broker::BrokerConfig;
 
-/// Each of the [`UserCaps`] allows what fits into the process's memory limit divided by this number.
-const MEMORY_DIVISOR: u64 = 8;
-/// The memory outside the budget that a client can make its connection take, with unfinished TLS
+/// A connection, with the memory outside the budget that a client can make it take: unfinished TLS
 /// records, frames or HTTP/2 header blocks.
-const CONNECTION_BYTES: u64 = 100 << 10;
-/// The estimated memory of a waiting pull with a long group name and a small filter.
-const WAITING_PULL_BYTES: u64 = 2 << 10;
-/// The estimated memory of a waiting pop, including its task or its gRPC call.
-const WAITING_POP_BYTES: u64 = 8 << 10;
+pub(crate) const CONNECTIONS: MemoryPart = MemoryPart::new(64, 100 << 10);
+/// A waiting pull with a long group name and a small filter.
+pub(crate) const WAITING_PULLS: MemoryPart = MemoryPart::new(40, 2 << 10);
+/// A waiting pop, including its task or its gRPC call.
+pub(crate) const WAITING_POPS: MemoryPart = MemoryPart::new(32, 8 << 10);
+/// An unacknowledged batch of popped messages.
+pub(crate) const POP_BATCHES: MemoryPart = MemoryPart::new(18, 100);
+/// An open transaction.
+pub(crate) const TRANSACTIONS: MemoryPart = MemoryPart::new(6, 120);
+/// A client of lite topics with a long id.
+pub(crate) const LITE_CLIENTS: MemoryPart = MemoryPart::new(6, 2 << 10);
+/// A subscription to a lite topic that has no other subscriber.
+pub(crate) const LITE_SUBSCRIPTIONS: MemoryPart = MemoryPart::new(18, 1 << 10);
+/// The registrations of clients, which are counted in bytes.
+const REGISTRATIONS: MemoryPart = MemoryPart::new(12, 1);
+/// The subscriptions of consumer groups, which are counted in bytes.
+const SUBSCRIPTIONS: MemoryPart = MemoryPart::new(12, 1);
+/// Queue locks, which are counted in bytes.
+const QUEUE_LOCKS: MemoryPart = MemoryPart::new(9, 1);
 
-/// Upper bounds on one ordinary user's shares, which follow from the process's memory limit.
+/// The part of the process's memory limit that one kind of entry may take.
+///
+/// One user can fill all parts at once. The test `all_shares_of_one_user_fit_into_the_memory_limit`
+/// adds them up, so a part can grow only if another one shrinks.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct MemoryPart {
+    mib_per_gib: u64,
+    /// The estimated size of one entry.
+    pub(crate) entry_bytes: u64,
+}
+
+impl MemoryPart {
+    /// A part of `mib_per_gib` MiB for each GiB of the memory limit.
+    pub(crate) const fn new(mib_per_gib: u64, entry_bytes: u64) -> Self {
+        Self {
+            mib_per_gib,
+            entry_bytes,
+        }
+    }
+
+    /// How many entries fit into this part of `memory_limit` bytes. Returns `usize::MAX` if there is
+    /// no limit.
+    pub(crate) fn capacity(self, memory_limit: Option<u64>) -> usize {
+        let Some(limit_bytes) = memory_limit else {
+            return usize::MAX;
+        };
+        let part_bytes = limit_bytes / 1024 * self.mib_per_gib;
+        usize::try_from(part_bytes / self.entry_bytes).unwrap_or(usize::MAX)
+    }
+}
+
+/// Upper bounds on one user's shares, which follow from the process's memory limit. The bounds on
+/// connections, waiting requests and transactions apply only to ordinary users.
 ///
 /// A bound is `usize::MAX` if the process has no memory limit, or if the configuration key of the
 /// shared limit does not have its default value.
@@ -24,30 +68,53 @@ pub struct UserCaps {
     pub waiting_pulls: usize,
     /// The number of waiting pops and gRPC receive calls.
     pub waiting_pops: usize,
+    /// The number of unacknowledged batches of popped messages.
+    pub pop_batches: usize,
+    /// The number of open transactions.
+    pub transactions: usize,
+    /// The number of clients of lite topics.
+    pub lite_clients: usize,
+    /// The number of subscriptions to lite topics.
+    pub lite_subscriptions: usize,
+    /// The memory for the registrations of clients.
+    pub registration_bytes: usize,
+    /// The memory for the subscriptions of consumer groups.
+    pub subscription_bytes: usize,
+    /// The memory for queue locks.
+    pub queue_lock_bytes: usize,
 }
 
 impl UserCaps {
     /// Computes the bounds for a process that has this memory limit, in bytes.
     pub fn new(config: &BrokerConfig, memory_limit: Option<u64>) -> Self {
-        let capacity = |entry_bytes: u64| {
-            memory_limit
-                .and_then(|bytes| usize::try_from(bytes / MEMORY_DIVISOR / entry_bytes).ok())
-                .unwrap_or(usize::MAX)
-        };
+        let capacity = |part: MemoryPart| part.capacity(memory_limit);
         let defaults = BrokerConfig::default();
 
         Self {
             connections: if config.max_connections == defaults.max_connections {
-                capacity(CONNECTION_BYTES)
+                capacity(CONNECTIONS)
             } else {
                 usize::MAX
             },
             waiting_pulls: if config.max_long_polls == defaults.max_long_polls {
-                capacity(WAITING_PULL_BYTES)
+                capacity(WAITING_PULLS)
             } else {
                 usize::MAX
             },
-            waiting_pops: capacity(WAITING_POP_BYTES),
+            waiting_pops: capacity(WAITING_POPS),
+            pop_batches: capacity(POP_BATCHES),
+            transactions: capacity(TRANSACTIONS),
+            lite_clients: capacity(LITE_CLIENTS),
+            lite_subscriptions: if config.max_lite_subscription_count
+                == defaults.max_lite_subscription_count
+            {
+                capacity(LITE_SUBSCRIPTIONS)
+            } else {
+                usize::MAX
+            },
+            registration_bytes: capacity(REGISTRATIONS),
+            subscription_bytes: capacity(SUBSCRIPTIONS),
+            queue_lock_bytes: capacity(QUEUE_LOCKS),
         }
     }
 }
@@ -77,11 +144,11 @@ mod tests {
             ..BrokerConfig::default()
         };
 
-        assert_eq!(caps_of(&defaults, Some(1 << 30)), [1_310, 65_536, 16_384]);
+        assert_eq!(caps_of(&defaults, Some(1 << 30)), [655, 20_480, 4_096]);
         assert_eq!(caps_of(&defaults, None), [usize::MAX; 3]);
         assert_eq!(
             caps_of(&configured, Some(1 << 30)),
-            [usize::MAX, usize::MAX, 16_384]
+            [usize::MAX, usize::MAX, 4_096]
         );
     }
 }

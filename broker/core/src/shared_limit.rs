@@ -18,6 +18,8 @@ pub struct SharedLimit(Arc<Mutex<Usage>>);
 #[derive(Debug)]
 struct Usage {
     limit: usize,
+    /// An upper bound on each user's share.
+    user_cap: usize,
     total: usize,
     /// Has an entry only for users who hold something.
     by_user: HashMap<Option<Arc<str>>, usize>,
@@ -33,7 +35,7 @@ impl Usage {
             return self.total + amount <= self.limit;
         }
         let held = self.held_by(user);
-        held + amount <= user_share(self.limit, self.total - held)
+        held + amount <= user_share(self.limit, self.total - held).min(self.user_cap)
     }
 
     /// Changes the size of a permit of `user` from `old_amount` to `new_amount`.
@@ -51,6 +53,7 @@ impl SharedLimit {
     pub fn new(limit: usize) -> Self {
         Self(Arc::new(Mutex::new(Usage {
             limit,
+            user_cap: usize::MAX,
             total: 0,
             by_user: HashMap::new(),
         })))
@@ -59,6 +62,11 @@ impl SharedLimit {
     /// Changes the limit. Existing permits stay valid, even if they exceed the new limit.
     pub fn set_limit(&self, limit: usize) {
         self.0.lock().limit = limit;
+    }
+
+    /// Sets an upper bound on each user's share. Existing permits stay valid.
+    pub fn set_user_cap(&self, user_cap: usize) {
+        self.0.lock().user_cap = user_cap;
     }
 
     /// Takes `amount` for `user`. Returns `None` if that would exceed the limit or the user's share

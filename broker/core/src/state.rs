@@ -461,7 +461,7 @@ impl BrokerState {
             state_log.include_queue_locks(Arc::clone(&clients.locks));
         }
 
-        Self {
+        let state = Self {
             routes: TopicRouteCache::new(namesrv_client.clone(), &node.config().namesrv_addr),
             namesrv_client,
             replicas: SlaveReplicaSet::new(Arc::clone(&node.clock)),
@@ -492,7 +492,30 @@ impl BrokerState {
             event_loop: EventLoop::default(),
             write_waiters: WriteWaiters::default(),
             metadata_flush_turn: Arc::default(),
-        }
+        };
+        state.apply_user_caps();
+        state
+    }
+
+    /// Passes [`Self::user_caps`] to the tables that enforce their users' shares themselves.
+    fn apply_user_caps(&self) {
+        let caps = self.user_caps;
+        let clients = &self.clients;
+
+        clients
+            .registration_memory
+            .memory()
+            .set_user_cap(caps.registration_bytes);
+        clients
+            .consumers
+            .subscription_memory()
+            .set_user_cap(caps.subscription_bytes);
+        clients.locks.memory().set_user_cap(caps.queue_lock_bytes);
+        self.transaction_shares
+            .limit()
+            .set_user_cap(caps.transactions);
+        self.pop_leases.batch_limit.set_user_cap(caps.pop_batches);
+        self.lite_subscriptions.set_user_caps(caps);
     }
 
     /// Whether the broker starts as an *initial copy*: a replica that has not caught up yet, and

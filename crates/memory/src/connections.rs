@@ -19,7 +19,7 @@ const EVICTION_WINDOW: usize = 16;
 /// The maximum number of client connections whose peers have not identified themselves, on all ports
 /// together. Each of them can hold about 100 KiB of an unfinished TLS handshake or HTTP/2 header
 /// block, which the memory budget does not include.
-const MAX_UNIDENTIFIED: usize = 2_048;
+pub const MAX_UNIDENTIFIED: usize = 2_048;
 /// Where ordinary clients are anonymous, each of them needs this much of the memory limit. Their
 /// connections can then take at most half of that limit.
 const MEMORY_LIMIT_PER_ANONYMOUS_CLIENT: u64 = 200 << 10;

@@ -31,7 +31,9 @@ use std::time::Duration;
 use runtime::event_loop::TimeShare;
 use runtime::sync::Mutex;
 
-pub use connections::{ClientPorts, ConnectionLimit, ConnectionSlot, ConnectionTaskSet};
+pub use connections::{
+    ClientPorts, ConnectionLimit, ConnectionSlot, ConnectionTaskSet, MAX_UNIDENTIFIED,
+};
 pub use decoding::{DECODING_RETRY_DELAY, DecodeReservation};
 pub use polls::{LongPollReservation, SharedLongPollReservation};
 pub use pool::{MemoryPool, MemoryReservation};

@@ -126,6 +126,11 @@ pub struct ConsumerRegistrationOutcome {
 }
 
 impl ConsumerManager {
+    /// The memory that the subscriptions of each user take, in bytes.
+    pub fn subscription_memory(&self) -> &SharedLimit {
+        &self.subscription_memory
+    }
+
     pub fn group(&self, group: &str) -> Option<Arc<ConsumerGroup>> {
         self.groups.read().get(group).cloned()
     }

@@ -38,7 +38,7 @@ use store::{Clock, DispatchedMessage, StepBudget};
 use self::arrivals::DeferredLiteArrivals;
 use self::subscribers::{LiteSubscribers, NO_SUBSCRIBERS};
 use self::usage::{LiteClientUsage, LiteUsageByUser};
-use crate::fair_share::user_share;
+use crate::fair_share::{UserCaps, user_share};
 use crate::longpolling::{ARRIVAL_STEPS, PullRequestHoldService};
 
 /// Maximum number of clients in the table. This limit is needed because the subscription quotas do
@@ -398,6 +398,7 @@ struct TableInner {
     subscription_count: usize,
     eviction_count: usize,
     usage_by_user: LiteUsageByUser,
+    user_caps: Option<UserCaps>,
     deferred_arrivals: DeferredLiteArrivals,
     /// On a master: the changes that are not in the state log yet, oldest first.
     pending_state_log_rows: Vec<LiteSubscriptionRow>,
@@ -518,7 +519,9 @@ impl TableInner {
     ) -> Result<(), LiteQuotaExceeded> {
         let has_reached_share = |user| {
             let user_clients = self.usage_by_user.clients(user);
-            user_clients >= user_share(MAX_CLIENTS, self.client_count.saturating_sub(user_clients))
+            let share = user_share(MAX_CLIENTS, self.client_count.saturating_sub(user_clients));
+            let cap = self.user_caps.map_or(usize::MAX, |caps| caps.lite_clients);
+            user_clients >= share.min(cap)
         };
 
         if self.client(key).is_some() {
@@ -813,7 +816,10 @@ impl TableInner {
             let user_subscriptions = self.usage_by_user.subscriptions(user);
             let other_subscriptions = self.subscription_count.saturating_sub(user_subscriptions);
             let share = user_share(rules.broker_quota, other_subscriptions);
-            if user_subscriptions + broker_growth > share {
+            let cap = self
+                .user_caps
+                .map_or(usize::MAX, |caps| caps.lite_subscriptions);
+            if user_subscriptions + broker_growth > share.min(cap) {
                 return Err(LiteQuotaExceeded::UserSubscriptions);
             }
         }
@@ -832,6 +838,11 @@ pub struct LiteSubscriptionTable {
 }
 
 impl LiteSubscriptionTable {
+    /// Sets upper bounds on each user's shares of the clients and subscriptions.
+    pub(crate) fn set_user_caps(&self, user_caps: UserCaps) {
+        self.table.lock().user_caps = Some(user_caps);
+    }
+
     /// An empty table.
     pub fn new(clock: Arc<dyn Clock>) -> Self {
         Self {
@@ -1270,7 +1281,10 @@ impl LiteSubscriptionTable {
     pub(crate) fn apply_logged(&self, rows: &[LiteSubscriptionRow], is_snapshot: bool) {
         self.update(|table| {
             if is_snapshot {
-                *table = TableInner::default();
+                *table = TableInner {
+                    user_caps: table.user_caps,
+                    ..TableInner::default()
+                };
             }
             for row in rows {
                 table.apply(row);

@@ -302,6 +302,34 @@ fn one_user_cannot_use_up_the_client_quota() {
 }
 
 #[test]
+fn the_memory_limit_caps_the_clients_and_subscriptions_of_a_user() {
+    let table = table();
+    table.set_user_caps(UserCaps {
+        lite_clients: 1,
+        lite_subscriptions: 1,
+        ..UserCaps::new(&config::broker::BrokerConfig::default(), None)
+    });
+    let add = |client, names, user| {
+        let rules = LiteSubscriptionRules {
+            user: Some(user),
+            ..RULES
+        };
+        change(&table, client, PartialAdd, names, rules).map(drop)
+    };
+
+    assert_eq!(add("1", "a", "first"), Ok(()));
+    assert_eq!(
+        add("1", "b", "first"),
+        Err(LiteQuotaExceeded::UserSubscriptions)
+    );
+    assert_eq!(
+        table.begin_pop(key("2"), Some("first"), true, "", 7),
+        Err(LiteQuotaExceeded::UserClients)
+    );
+    assert_eq!(add("3", "c", "second"), Ok(()));
+}
+
+#[test]
 fn clients_are_removed_in_slices_that_visit_each_client_once() {
     let table = table();
     let rules = LiteSubscriptionRules {

@@ -21,6 +21,7 @@ use config::broker::BrokerConfig;
 use runtime::sync::Mutex;
 
 use super::subscription::MAX_AUTO_CREATED_GROUPS;
+use crate::fair_share::MemoryPart;
 
 /// One user's share of a crowded table is at most the free room divided by this number.
 const FREE_ROOM_DIVISOR: usize = 8;
@@ -32,12 +33,31 @@ const MAX_ENTRIES_PER_USER: usize = 10_000;
 /// stays charged before it appears. That is one hour. The entry may never appear, for example if a
 /// transaction is rolled back.
 const DEFERRED_CHARGE_RELEASES: u32 = 720;
-/// Each table's part of the process's memory limit is that limit divided by this number.
-const MEMORY_DIVISOR: u64 = 16;
 /// The capacity for retry and dead-letter topics, which have no limit of their own.
 pub(crate) const GROUP_TOPIC_CAPACITY: usize = 4 * MAX_AUTO_CREATED_GROUPS;
 /// The capacity for forbidden pairs of group and topic, which have no limit of their own.
 pub(crate) const FORBIDDEN_PAIR_CAPACITY: usize = MAX_AUTO_CREATED_GROUPS;
+
+// The sizes below estimate an entry with a long name while it is in use. A topic, and a group on a
+// topic, each have 2.5 KiB of statistics after a day.
+
+/// A topic with its statistics and eight open queues.
+const TOPICS: MemoryPart = MemoryPart::new(32, 8 << 10);
+/// A retry or dead-letter topic with its statistics, one open queue, and the group's offset.
+const GROUP_TOPICS: MemoryPart = MemoryPart::new(24, 6 << 10);
+/// The settings of a consumer group.
+const GROUPS: MemoryPart = MemoryPart::new(8, 1 << 10);
+/// A pair of group and topic with its statistics and the offsets of eight queues, or the pair's
+/// offsets and leases in an extra block of queues.
+const OFFSETS: MemoryPart = MemoryPart::new(32, 4 << 10);
+/// A light queue or lite topic.
+const LIGHT_QUEUES: MemoryPart = MemoryPart::new(16, 512);
+/// An offset in a light queue that cannot be stored compactly, because its group never commits.
+const LIGHT_QUEUE_OFFSETS: MemoryPart = MemoryPart::new(16, 1 << 10);
+/// A pair of a group and a topic that the group is forbidden to read.
+const FORBIDDEN_PAIRS: MemoryPart = MemoryPart::new(2, 1 << 10);
+/// A block of open queues.
+const QUEUE_BLOCKS: MemoryPart = MemoryPart::new(16, 16 << 10);
 
 /// A user may not add another entry to a crowded table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -211,49 +231,44 @@ pub struct MetadataShares {
 impl MetadataShares {
     /// Creates the shares for a process that has this memory limit, in bytes.
     pub fn new(memory_limit: Option<u64>) -> Self {
-        let table = |table, default_limit, entry_bytes: u64| TableShares {
+        let table = |table, default_limit, part: MemoryPart| TableShares {
             table,
             default_limit,
-            memory_capacity: memory_limit
-                .and_then(|bytes| usize::try_from(bytes / MEMORY_DIVISOR / entry_bytes).ok())
-                .unwrap_or(usize::MAX),
+            memory_capacity: part.capacity(memory_limit),
             ledger: Mutex::default(),
         };
         let defaults = BrokerConfig::default();
 
-        // The last arguments estimate the bytes that an entry with a long name needs while it is in
-        // use. A topic, and a group on a topic, each have 2.5 KiB of statistics after a day.
         Self {
-            // Statistics, and eight open queues.
-            topics: table("topics (maxTopics)", limit_of(defaults.max_topics), 8 << 10),
-            // Statistics, one open queue, and the group's offset in that queue.
+            topics: table("topics (maxTopics)", limit_of(defaults.max_topics), TOPICS),
             group_topics: table(
                 "retry and dead-letter topics",
                 GROUP_TOPIC_CAPACITY,
-                6 << 10,
+                GROUP_TOPICS,
             ),
             expected_retry_topics: Mutex::default(),
-            groups: table("consumer groups", MAX_AUTO_CREATED_GROUPS, 1 << 10),
-            // Statistics and the offsets of eight queues, or offsets and leases in an extra block.
+            groups: table("consumer groups", MAX_AUTO_CREATED_GROUPS, GROUPS),
             offsets: table(
                 "consumer offsets (maxConsumerOffsets)",
                 limit_of(defaults.max_consumer_offsets),
-                4 << 10,
+                OFFSETS,
             ),
-            light_queues: table("light queues (maxLmqConsumeQueueNum)", usize::MAX, 512),
-            // An offset that cannot be stored compactly, because its group never commits.
+            light_queues: table(
+                "light queues (maxLmqConsumeQueueNum)",
+                usize::MAX,
+                LIGHT_QUEUES,
+            ),
             light_queue_offsets: table(
                 "offsets in light queues (maxLmqConsumerOffsets)",
                 limit_of(defaults.max_lmq_consumer_offsets),
-                1 << 10,
+                LIGHT_QUEUE_OFFSETS,
             ),
             forbidden_pairs: table(
                 "forbidden pairs of group and topic",
                 FORBIDDEN_PAIR_CAPACITY,
-                1 << 10,
+                FORBIDDEN_PAIRS,
             ),
-            // Open queues.
-            queue_blocks: table("queues", usize::MAX, 16 << 10),
+            queue_blocks: table("queues", usize::MAX, QUEUE_BLOCKS),
         }
     }
 }
@@ -266,7 +281,10 @@ pub(crate) fn limit_of(value: i32) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use memory::{MAX_UNIDENTIFIED, MemoryBudget};
+
     use super::*;
+    use crate::fair_share::{self, UserCaps};
 
     fn usage(limit: usize, entries: usize) -> TableUsage {
         TableUsage {
@@ -345,12 +363,103 @@ mod tests {
     fn the_memory_limit_lowers_a_capacity_unless_the_limit_was_configured() {
         let default_limit = limit_of(BrokerConfig::default().max_topics);
         for (limit, entries, added_count) in [
-            (default_limit, 0, 6144 + 256),
-            (default_limit, 100_000, 256),
+            (default_limit, 0, 3072 + 128),
+            (default_limit, 100_000, 128),
             (32_000, 0, 24_000 + 1000),
         ] {
             let shares = MetadataShares::new(Some(1 << 30)).topics;
             assert_eq!(fill(&shares, "a", &mut usage(limit, entries)), added_count);
         }
+    }
+
+    const GIB: u64 = 1 << 30;
+
+    /// The most memory that one user can hold in the pools of the budget.
+    fn pool_bytes_of_one_user() -> u64 {
+        let budget = MemoryBudget::within(GIB).for_user(&"a".into());
+        let mut total_bytes = 0;
+        for (name, share) in budget.pools() {
+            // A share that is half full still admits one request of the largest size.
+            let largest_request_bytes = match name {
+                "decoding" | "decoded" => 60 << 20,
+                "polls" | "oneway" => 0,
+                _ => 16 << 20,
+            };
+            total_bytes += share.limit().max(share.limit() / 2 + largest_request_bytes);
+        }
+        total_bytes as u64
+    }
+
+    /// The estimated memory that one user can hold within its [`UserCaps`].
+    fn capped_bytes_of_one_user() -> u64 {
+        let UserCaps {
+            connections,
+            waiting_pulls,
+            waiting_pops,
+            pop_batches,
+            transactions,
+            lite_clients,
+            lite_subscriptions,
+            registration_bytes,
+            subscription_bytes,
+            queue_lock_bytes,
+        } = UserCaps::new(&BrokerConfig::default(), Some(GIB));
+
+        let mut total_bytes = (registration_bytes + subscription_bytes + queue_lock_bytes) as u64;
+        for (count, part) in [
+            (connections + MAX_UNIDENTIFIED, fair_share::CONNECTIONS),
+            (waiting_pulls, fair_share::WAITING_PULLS),
+            (waiting_pops, fair_share::WAITING_POPS),
+            (pop_batches, fair_share::POP_BATCHES),
+            (transactions, fair_share::TRANSACTIONS),
+            (lite_clients, fair_share::LITE_CLIENTS),
+            (lite_subscriptions, fair_share::LITE_SUBSCRIPTIONS),
+        ] {
+            total_bytes += count as u64 * part.entry_bytes;
+        }
+        total_bytes
+    }
+
+    /// The estimated memory of the entries that one user can add to the empty tables.
+    fn table_bytes_of_one_user() -> u64 {
+        let MetadataShares {
+            topics,
+            group_topics,
+            expected_retry_topics: _,
+            groups,
+            offsets,
+            light_queues,
+            light_queue_offsets,
+            forbidden_pairs,
+            queue_blocks,
+        } = MetadataShares::new(Some(GIB));
+
+        let mut total_bytes = 0;
+        for (shares, entry_bytes) in [
+            (topics, TOPICS.entry_bytes),
+            (group_topics, GROUP_TOPICS.entry_bytes),
+            (groups, GROUPS.entry_bytes),
+            // The broker may create a pop retry topic for each pair of group and topic.
+            (offsets, OFFSETS.entry_bytes + GROUP_TOPICS.entry_bytes),
+            (light_queues, LIGHT_QUEUES.entry_bytes),
+            (light_queue_offsets, LIGHT_QUEUE_OFFSETS.entry_bytes),
+            (forbidden_pairs, FORBIDDEN_PAIRS.entry_bytes),
+            (queue_blocks, QUEUE_BLOCKS.entry_bytes),
+        ] {
+            let entry_count = fill(&shares, "a", &mut usage(shares.default_limit, 0));
+            total_bytes += entry_count as u64 * entry_bytes;
+        }
+        total_bytes
+    }
+
+    /// The rest of the limit is for the program, the newest part of the log, caches and other users.
+    #[test]
+    fn all_shares_of_one_user_fit_into_the_memory_limit() {
+        let bytes = [
+            pool_bytes_of_one_user(),
+            capped_bytes_of_one_user(),
+            table_bytes_of_one_user(),
+        ];
+        assert!(bytes.iter().sum::<u64>() <= 850 << 20, "{bytes:?}");
     }
 }

@@ -41,6 +41,8 @@ pub struct PopBatchLimit(RwLock<PopBatchLimitState>);
 #[derive(Debug)]
 struct PopBatchLimitState {
     max_batches: usize,
+    /// An upper bound on each user's share.
+    user_cap: usize,
     is_full: bool,
     users_over_share: BTreeSet<Arc<str>>,
 }
@@ -49,6 +51,7 @@ impl Default for PopBatchLimit {
     fn default() -> Self {
         Self(RwLock::new(PopBatchLimitState {
             max_batches: MAX_BATCHES,
+            user_cap: usize::MAX,
             is_full: false,
             users_over_share: BTreeSet::new(),
         }))
@@ -67,6 +70,11 @@ impl PopBatchLimit {
         self.0.write().max_batches = max_batches;
     }
 
+    /// Sets an upper bound on each user's share. The next [`Self::update`] applies it.
+    pub(crate) fn set_user_cap(&self, user_cap: usize) {
+        self.0.write().user_cap = user_cap;
+    }
+
     /// Decides from the latest `counts` who may pop. Warns when the limit or a user's share is
     /// first exceeded.
     pub fn update(&self, counts: &PopBatchCounts) {
@@ -82,7 +90,8 @@ impl PopBatchLimit {
 
         let previous_users = std::mem::take(&mut state.users_over_share);
         for (user, &batches) in &counts.by_user {
-            if batches <= user_share(state.max_batches, counts.total - batches) {
+            let share = user_share(state.max_batches, counts.total - batches);
+            if batches <= share.min(state.user_cap) {
                 continue;
             }
             if !is_full && !previous_users.contains(user) {

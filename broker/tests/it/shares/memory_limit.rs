@@ -1,7 +1,8 @@
-//! The memory limit caps an ordinary user's connections and waiting polls.
+//! The memory limit caps a user's connections, waiting polls and other shares.
 
 use broker::BrokerSettings;
 use broker_core::fair_share::UserCaps;
+use broker_core::pop::batch_limit::PopBatchCounts;
 use futures::future::join_all;
 use protocol::response_code::{POLLING_FULL, PULL_NOT_FOUND};
 
@@ -21,7 +22,7 @@ async fn start_with_little_memory() -> (SharedBroker, UserCaps) {
         ..secured(small_config(directory.path()))
     };
     let mut settings = BrokerSettings::new(config).unwrap();
-    settings.memory_limit_bytes = Some(1 << 20);
+    settings.memory_limit_bytes = Some(3 << 20);
 
     let broker = Broker::start(settings).await.unwrap();
     eventually("the master serves", async || broker.state.node.is_master()).await;
@@ -85,4 +86,39 @@ async fn one_user_cannot_use_up_the_memory_with_waiting_polls() {
         () = exceed_caps => {}
     }
     rig.broker.shutdown().await;
+}
+
+#[apply(simulated_test!)]
+async fn the_memory_limit_caps_registrations_locks_transactions_and_pop_batches() {
+    let (rig, caps) = start_with_little_memory().await;
+    let state = &rig.broker.state;
+    let clients = &state.clients;
+    let noisy: Arc<str> = "noisy".into();
+
+    for (limit, cap) in [
+        (
+            clients.registration_memory.memory(),
+            caps.registration_bytes,
+        ),
+        (
+            clients.consumers.subscription_memory(),
+            caps.subscription_bytes,
+        ),
+        (clients.locks.memory(), caps.queue_lock_bytes),
+        (state.transaction_shares.limit(), caps.transactions),
+    ] {
+        let _permit = limit.try_take(Some(&noisy), cap).unwrap();
+        assert!(limit.try_take(Some(&noisy), 1).is_none());
+        assert!(limit.try_take(Some(&"quiet".into()), 1).is_some());
+    }
+    rig.broker.shutdown().await;
+
+    // The broker has stopped, so it no longer replaces these counts with its own.
+    let batch_limit = &state.pop_leases.batch_limit;
+    let mut counts = PopBatchCounts::default();
+    counts.add(Some(&noisy), caps.pop_batches + 1);
+    counts.add(Some(&"quiet".into()), caps.pop_batches);
+    batch_limit.update(&counts);
+    assert!(!batch_limit.has_room(Some("noisy")));
+    assert!(batch_limit.has_room(Some("quiet")));
 }

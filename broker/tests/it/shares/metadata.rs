@@ -11,8 +11,7 @@ use crate::lite::{group_request, parent_request};
 
 /// The limit of each table that has a configuration key.
 const LIMIT: i32 = 64;
-/// The memory limit leaves room for 64 consumer groups, and for 10 retry and dead-letter topics.
-const SMALL_MEMORY: u64 = 1 << 20;
+const MIB: u64 = 1 << 20;
 
 impl SharedBroker {
     async fn with_small_tables(memory_limit: Option<u64>) -> Self {
@@ -169,8 +168,8 @@ async fn the_retry_topics_of_one_user_take_no_room_from_others() {
 
 #[apply(simulated_test!)]
 async fn one_user_cannot_use_up_the_memory_with_retry_topics() {
-    // This leaves room for 42 retry and dead-letter topics.
-    let rig = SharedBroker::with_small_tables(Some(4 * SMALL_MEMORY)).await;
+    // This leaves room for 40 retry and dead-letter topics.
+    let rig = SharedBroker::with_small_tables(Some(10 * MIB)).await;
     rig.assert_served("chief", create_group("G")).await;
     rig.assert_served("chief", heartbeat("H")).await;
     rig.fill("%DLQ%", |topic| send(topic, "")).await;
@@ -187,7 +186,7 @@ async fn one_user_cannot_use_up_the_memory_with_retry_topics() {
 #[apply(simulated_test!)]
 async fn one_user_cannot_use_up_the_memory_with_queues() {
     // This leaves room for 128 blocks of 16 queues, and a user's share of them is 4 blocks.
-    let rig = SharedBroker::with_small_tables(Some(32 * SMALL_MEMORY)).await;
+    let rig = SharedBroker::with_small_tables(Some(128 * MIB)).await;
     let template = with_queues("template", "1600").with_ext("perm", "7");
     let group = json!({"groupName": "G", "retryQueueNums": 160});
     let create_group = with_json(code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, &group);
@@ -219,7 +218,7 @@ async fn one_user_cannot_use_up_the_memory_with_queues() {
 #[apply(simulated_test!)]
 async fn offsets_count_once_for_each_block_of_queues() {
     // Each pair on this topic counts as 10 entries, and the table is crowded at 48 entries.
-    let rig = SharedBroker::with_small_tables(Some(32 * SMALL_MEMORY)).await;
+    let rig = SharedBroker::with_small_tables(Some(128 * MIB)).await;
     rig.assert_served("chief", with_queues("wide", "160")).await;
     for number in 0..5 {
         let group = format!("%LMQ%g{number}");
@@ -239,7 +238,7 @@ async fn offsets_count_once_for_each_block_of_queues() {
 
 #[apply(simulated_test!)]
 async fn adding_queues_needs_room_for_the_offsets_of_all_groups_of_the_topic() {
-    let rig = SharedBroker::with_small_tables(Some(32 * SMALL_MEMORY)).await;
+    let rig = SharedBroker::with_small_tables(Some(128 * MIB)).await;
     for number in 0..10 {
         let group = format!("%LMQ%g{number}");
         rig.assert_served("noisy", commit(&group, "T")).await;
@@ -253,8 +252,8 @@ async fn adding_queues_needs_room_for_the_offsets_of_all_groups_of_the_topic() {
 
 #[apply(simulated_test!)]
 async fn pops_from_light_queues_and_retry_topics_need_room_for_a_retry_topic() {
-    // This leaves room for 42 retry and dead-letter topics.
-    let rig = SharedBroker::with_small_tables(Some(4 * SMALL_MEMORY)).await;
+    // This leaves room for 40 retry and dead-letter topics.
+    let rig = SharedBroker::with_small_tables(Some(10 * MIB)).await;
     rig.assert_served("chief", heartbeat("G")).await;
     let is_refused = async |user: &str, topic: &str| {
         let response = rig.client(user).call(pop("G", topic)).await;
@@ -264,7 +263,7 @@ async fn pops_from_light_queues_and_retry_topics_need_room_for_a_retry_topic() {
     let mut admitted_count = 0;
     while !is_refused("noisy", &format!("%LMQ%q{admitted_count}")).await {
         admitted_count += 1;
-        assert!(admitted_count < 42);
+        assert!(admitted_count < 40);
     }
     assert!(is_refused("noisy", "%RETRY%G").await);
 
@@ -277,7 +276,8 @@ async fn pops_from_light_queues_and_retry_topics_need_room_for_a_retry_topic() {
 
 #[apply(simulated_test!)]
 async fn one_user_cannot_use_up_the_consumer_groups() {
-    let rig = SharedBroker::with_small_tables(Some(SMALL_MEMORY)).await;
+    // This leaves room for 64 consumer groups.
+    let rig = SharedBroker::with_small_tables(Some(8 * MIB)).await;
     rig.fill("g", heartbeat).await;
 
     let list = json!({"groupConfigList": [{"groupName": "new"}]});
@@ -300,7 +300,8 @@ async fn one_user_cannot_use_up_the_consumer_groups() {
 
 #[apply(simulated_test!)]
 async fn one_user_cannot_use_up_the_memory_with_forbidden_topics() {
-    let rig = SharedBroker::with_small_tables(Some(SMALL_MEMORY)).await;
+    // This leaves room for 64 forbidden pairs.
+    let rig = SharedBroker::with_small_tables(Some(32 * MIB)).await;
     let set_readable = |topic: &str, readable: &str| {
         let fields = [("group", "G"), ("topic", topic), ("readable", readable)];
         request(code::UPDATE_AND_GET_GROUP_FORBIDDEN, &fields)
