@@ -193,6 +193,9 @@ pub struct BrokerState {
     pub timers: Arc<TimerMessageService>,
     /// Each user's share of the timer messages that are due at the same time.
     pub timer_shares: TimerShares,
+    /// Each user's share of the messages with a delay level that are due at the same time. Another
+    /// thread delivers these messages, so they do not compete with timer messages.
+    pub delay_level_shares: TimerShares,
     /// On a master: how much of the log each slave has.
     pub replicas: SlaveReplicaSet,
     /// In controller mode: this broker as a member of its group.
@@ -481,6 +484,7 @@ impl BrokerState {
             half_messages: HalfMessageTable::default(),
             transaction_shares: TransactionShares::default(),
             timer_shares: TimerShares::default(),
+            delay_level_shares: TimerShares::default(),
             pop_leases: PopLeaseTable::default(),
             timers,
             controller_mode_state: OnceLock::new(),

@@ -8,6 +8,7 @@ use std::time::Duration;
 use broker_core::BrokerState;
 use broker_core::access::AclActionSet;
 use broker_core::delay::delivery::EscapeMessage;
+use broker_core::delay::timer_shares::ScheduledRecord;
 use broker_core::metadata::topic::{SCHEDULE_TOPIC, Topic, perm};
 use broker_core::quota::QuotaLimiter;
 use protocol::constants::{DLQ_GROUP_TOPIC_PREFIX, RETRY_GROUP_TOPIC_PREFIX};
@@ -228,6 +229,7 @@ pub(crate) fn send_back(
     };
 
     let appended_bytes = store_durably(broker, &message)?;
+    count_delay_level_share(broker, principal, &message);
 
     // Update the statistics. A delayed retry is stored in the schedule topic until it is due, so it
     // counts as a message of that topic.
@@ -248,6 +250,26 @@ pub(crate) fn send_back(
         stats.record_send_back(original_topic.name(), group_name);
     }
     Ok(())
+}
+
+/// Counts a retry toward an ordinary user's share of the messages with a delay level. The retry is
+/// never refused, because some consumers would then lose the message.
+fn count_delay_level_share(
+    broker: &BrokerState,
+    principal: &Principal,
+    retry: &BrokerProducedMessage<'_>,
+) {
+    let levels = broker.schedule.levels();
+    let bytes = retry.body.len() + retry.properties.len();
+    let now_ms = broker.node.clock.now_ms();
+    let delayed = ScheduledRecord::with_delay_level(levels, retry.delay_level, bytes, now_ms);
+
+    if let Some(record) = delayed
+        && let Some(user) = principal.user_name()
+        && !principal.is_administrator()
+    {
+        broker.delay_level_shares.count(user, record, now_ms);
+    }
 }
 
 /// Returns a consumer group's retry or dead-letter topic, and creates it if it does not exist.

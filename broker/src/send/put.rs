@@ -460,10 +460,22 @@ impl<'a> MessageAppender<'a> {
         };
 
         let sender = request.principal();
-        let waiting_share = if is_half_message || timer_slot.is_some() {
-            // A half message with a delivery time becomes a timer message when it is committed.
-            let due_ms = timer_slot.or_else(|| self.timer_slot(message.properties).ok().flatten());
-            WaitingShare::reserve(self.broker, sender, &message, is_half_message, due_ms)?
+        let waiting_share = if creation == Creation::Deferred {
+            // The delivery time or delay level of a half message takes effect when the message is
+            // committed. A commit cannot be refused, so the message is counted now.
+            let due_ms = if is_half_message {
+                self.timer_slot(message.properties).ok().flatten()
+            } else {
+                timer_slot
+            };
+            WaitingShare::reserve(
+                self.broker,
+                sender,
+                &message,
+                is_half_message,
+                due_ms,
+                scanned.delay_level,
+            )?
         } else {
             None
         };

@@ -15,11 +15,13 @@ use crate::request_error::RequestError;
 pub(super) struct WaitingShare {
     transaction: Option<SharePermit>,
     timer: Option<ScheduledRecord>,
+    delayed: Option<ScheduledRecord>,
 }
 
 impl WaitingShare {
     /// Checks that the sender has room for `message`. Returns `None` if the sender needs no share.
-    /// `due_ms` is the message's timer slot, if it has a delivery time.
+    /// `due_ms` is the message's timer slot, if it has a delivery time. `delay_level` is the value
+    /// of its property `DELAY`, or 0.
     #[inline(never)]
     pub(super) fn reserve(
         broker: &BrokerState,
@@ -27,6 +29,7 @@ impl WaitingShare {
         message: &PutMessage<'_>,
         is_half_message: bool,
         due_ms: Option<i64>,
+        delay_level: i32,
     ) -> Result<Option<Self>, RequestError> {
         let Some(user) = limited_user(sender) else {
             return Ok(None);
@@ -42,13 +45,26 @@ impl WaitingShare {
             check_timer_share(broker, sender, record)?;
         }
 
+        let levels = broker.schedule.levels();
+        let now_ms = broker.node.clock.now_ms();
+        let delayed = ScheduledRecord::with_delay_level(levels, delay_level, bytes, now_ms);
+        if let Some(record) = delayed
+            && !broker.delay_level_shares.has_room(user, record)
+        {
+            return Err(share_used_up("the messages with a delay level"));
+        }
+
         let transaction = if is_half_message {
             let permit = broker.transaction_shares.reserve(user, bytes);
             Some(permit.ok_or_else(|| share_used_up("open transactions"))?)
         } else {
             None
         };
-        Ok(Some(Self { transaction, timer }))
+        Ok(Some(Self {
+            transaction,
+            timer,
+            delayed,
+        }))
     }
 
     /// Counts the message after it was appended at `queue_offset` of its system topic.
@@ -56,6 +72,12 @@ impl WaitingShare {
     pub(super) fn count(self, broker: &BrokerState, sender: &Principal, queue_offset: i64) {
         if let Some(record) = self.timer {
             count_timer_share(broker, sender, record);
+        }
+        if let Some(record) = self.delayed
+            && let Some(user) = limited_user(sender)
+        {
+            let now_ms = broker.node.clock.now_ms();
+            broker.delay_level_shares.count(user, record, now_ms);
         }
         if let Some(permit) = self.transaction {
             let quota = sender.quota().cloned();

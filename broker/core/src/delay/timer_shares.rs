@@ -4,6 +4,8 @@
 //! messages for days that are all due in one second, and so delay the timers of all other users.
 //! The limit applies to windows of several seconds, because a backlog also delays the next slots.
 //!
+//! Messages with a delay level are limited in the same way, by a separate [`TimerShares`].
+//!
 //! The log does not record the user, so each broker counts only the messages that it has accepted
 //! since its start.
 
@@ -11,6 +13,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use runtime::sync::Mutex;
+
+use super::schedule::DelayLevels;
 
 /// The length of the windows of due times.
 const WINDOW_MS: i64 = 30_000;
@@ -22,7 +26,7 @@ const MIN_MESSAGE_BYTES: u64 = 1 << 10;
 /// has messages in more windows, the latest windows are not limited.
 const MAX_WINDOWS: usize = 1 << 14;
 
-/// A record for the timer topic.
+/// A record for the timer topic or the schedule topic.
 #[derive(Clone, Copy, Debug)]
 pub struct ScheduledRecord {
     /// The due time, in ms since 1970.
@@ -32,6 +36,24 @@ pub struct ScheduledRecord {
     /// Whether the record recalls a message. Recalls may use a second share, so that a user who has
     /// filled a window can still cancel its messages.
     pub is_recall: bool,
+}
+
+impl ScheduledRecord {
+    /// Describes a message of `bytes` that is stored at `now_ms` and requests `delay_level`. Returns
+    /// `None` if that level does not delay the message.
+    pub fn with_delay_level(
+        levels: &DelayLevels,
+        delay_level: i32,
+        bytes: usize,
+        now_ms: i64,
+    ) -> Option<Self> {
+        let level = levels.level(delay_level)?;
+        Some(Self {
+            due_ms: now_ms.saturating_add(levels.delay_ms(level)),
+            bytes,
+            is_recall: false,
+        })
+    }
 }
 
 /// Counts each user's timer messages by their due times; see the module documentation.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use broker::BrokerSettings;
 use harness::AdjustableClock;
+use protocol::message::MessageId;
 use store::{Clock, SystemClock};
 
 use super::*;
@@ -87,5 +88,49 @@ async fn one_user_cannot_schedule_unlimited_timer_messages_for_the_same_time() {
         let response = rig.client("noisy").call(recall.clone()).await;
         assert_eq!(response.code, expected, "{:?}", response.remark);
     }
+    rig.broker.shutdown().await;
+}
+
+#[apply(simulated_test!)]
+async fn one_user_cannot_send_unlimited_messages_with_a_delay_level() {
+    const DELAYED: &str = "DELAY\u{1}18\u{2}";
+    const DELAYED_HALF: &str = "DELAY\u{1}18\u{2}TRAN_MSG\u{1}true\u{2}PGROUP\u{1}P\u{2}";
+    let rig = SharedBroker::start().await;
+    // Each small message counts as 1 KiB.
+    let shares = &rig.broker.state.delay_level_shares;
+    shares.set_bytes_per_window(2 << 10);
+
+    // Five messages exceed the share even if their due times fall into two windows.
+    let is_limited = async |user: &str, send: &RemotingCommand| {
+        let client = rig.client(user);
+        for _ in 0..5 {
+            let response = client.call(send.clone()).await;
+            if response.code != SUCCESS {
+                assert_eq!(response.code, SYSTEM_BUSY, "{:?}", response.remark);
+                return true;
+            }
+        }
+        false
+    };
+    let plain = send_request("T", 0, 1, "", b"x");
+    let delayed = send_request("T", 0, 1, DELAYED, b"x");
+    let delayed_half = send_request("T", 0, 1, DELAYED_HALF, b"x").with_ext("f", "4");
+
+    // The only user of delay levels has no limit.
+    assert!(!is_limited("noisy", &delayed).await);
+
+    // A consumer's retries use delay levels too. They are not refused.
+    let response = rig.client("quiet").call(plain.clone()).await;
+    let id = MessageId::parse(response.ext("msgId").unwrap()).unwrap();
+    let fields = [("group", "G"), ("delayLevel", "17")];
+    let send_back = request(code::CONSUMER_SEND_MSG_BACK, &fields)
+        .with_ext("offset", id.phy_offset.to_string());
+    assert!(!is_limited("quiet", &send_back).await);
+
+    assert!(is_limited("noisy", &delayed).await);
+    assert!(is_limited("third", &delayed_half).await);
+    assert!(!is_limited("noisy", &plain).await);
+    assert!(!is_limited("chief", &delayed).await);
+    assert_eq!(rig.client("quiet").call(delayed).await.code, SUCCESS);
     rig.broker.shutdown().await;
 }
