@@ -1,12 +1,16 @@
-//! Remembers which ordinary user has begun each open transaction. Transactions are checked in the
-//! order of the half queue, so a user's share of them limits how long that user can delay the
-//! checks of others. The copies that the checks store are charged to the user's quota.
+//! Remembers which ordinary user has begun each open transaction, and gives each user a share of
+//! them. The copies that the checks store are charged to the user's quota.
+//!
+//! A round of checks visits only the oldest transactions of each user at first. The user's other
+//! transactions are *surplus*, and get the time that is left until the next round. This limits how
+//! long one user can delay the checks of others.
 //!
 //! The log does not record the user, so a new master counts only the transactions that begin after
 //! it has taken over. A transaction is identified by the offset of its original half message.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use runtime::sync::Mutex;
@@ -20,19 +24,24 @@ const MAX_OPEN_TRANSACTIONS: usize = 500_000;
 /// A half message counts as one more transaction for each multiple of this size, because each check
 /// copies the message.
 const BYTES_PER_TRANSACTION: usize = 16 << 10;
-/// The number of transactions that [`TransactionShares::retain_open`] visits under one lock.
+/// The number of one user's transactions that are not surplus. Asking their producers takes about
+/// 1 s.
+const MAX_PRIORITY_TRANSACTIONS: usize = 5_000;
+/// The number of transactions that a scan of all transactions visits under one lock.
 const TRANSACTIONS_PER_LOCK: usize = 256;
 
 struct OpenTransaction {
     /// The offset of the newest copy of the half message, or of the original if there is no copy.
     current_offset: i64,
     quota: Option<Arc<QuotaLimiter>>,
-    _permit: SharePermit,
+    permit: SharePermit,
 }
 
 /// The open transactions of ordinary users; see the module documentation.
 pub struct TransactionShares {
     limit: SharedLimit,
+    /// [`MAX_PRIORITY_TRANSACTIONS`], unless a test has changed it.
+    priority_limit: AtomicUsize,
     by_original_offset: Mutex<BTreeMap<i64, OpenTransaction>>,
 }
 
@@ -40,6 +49,7 @@ impl Default for TransactionShares {
     fn default() -> Self {
         Self {
             limit: SharedLimit::new(MAX_OPEN_TRANSACTIONS),
+            priority_limit: AtomicUsize::new(MAX_PRIORITY_TRANSACTIONS),
             by_original_offset: Mutex::default(),
         }
     }
@@ -49,6 +59,12 @@ impl TransactionShares {
     /// The limit of open transactions.
     pub fn limit(&self) -> &SharedLimit {
         &self.limit
+    }
+
+    /// Replaces the number of each user's transactions that are not surplus, so that a test can
+    /// exceed it.
+    pub fn set_priority_limit(&self, count: usize) {
+        self.priority_limit.store(count, Ordering::Relaxed);
     }
 
     /// Takes room for a half message of `bytes`. Returns `None` if the user has used up its share.
@@ -62,7 +78,7 @@ impl TransactionShares {
         let transaction = OpenTransaction {
             current_offset: offset,
             quota,
-            _permit: permit,
+            permit,
         };
         self.by_original_offset.lock().insert(offset, transaction);
     }
@@ -115,6 +131,32 @@ impl TransactionShares {
                 next_offset = original_offset + 1;
             }
         }
+    }
+
+    /// Returns the current offsets of the half messages of all surplus transactions, in ascending
+    /// order.
+    pub fn surplus_offsets(&self) -> Vec<i64> {
+        let priority_limit = self.priority_limit.load(Ordering::Relaxed);
+        let mut count_by_user: HashMap<Option<Arc<str>>, usize> = HashMap::new();
+        let mut offsets = Vec::new();
+
+        let mut next_offset = Some(0);
+        while let Some(start_offset) = next_offset {
+            let transactions = self.by_original_offset.lock();
+            let mut entries = transactions.range(start_offset..);
+            for (_, transaction) in entries.by_ref().take(TRANSACTIONS_PER_LOCK) {
+                let user = transaction.permit.user().cloned();
+                let count = count_by_user.entry(user).or_default();
+                *count += transaction.permit.amount();
+                if *count > priority_limit {
+                    offsets.push(transaction.current_offset);
+                }
+            }
+            next_offset = entries.next().map(|(original_offset, _)| *original_offset);
+        }
+
+        offsets.sort_unstable();
+        offsets
     }
 
     /// Forgets all transactions.

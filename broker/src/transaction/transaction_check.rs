@@ -214,7 +214,8 @@ impl TransactionCheckService {
         let interval = Duration::from_millis(interval_ms.unsigned_abs());
         if clock.monotonic() >= worker.last_check_at + interval {
             worker.last_check_at = clock.monotonic();
-            if let Err(error) = self.check_round(&mut worker.waiting) {
+            let next_round_at = worker.last_check_at + interval;
+            if let Err(error) = self.check_round(&mut worker.waiting, next_round_at) {
                 tracing::warn!(%error, "the check of open transactions failed; it is retried in the next round");
             }
             self.release_ended_shares();
@@ -506,7 +507,15 @@ impl TransactionCheckService {
     /// time, which its producer has requested. It also waits while all its producers are busy, so
     /// that it does not hold up the checks of other producer groups. `waiting` remembers these
     /// messages, so that they need not be read from the log in every round.
-    fn check_round(&self, waiting: &mut WaitingHalfMessages) -> Result<(), PutError> {
+    ///
+    /// The users' [surplus transactions](broker_core::transaction_shares) come last, and only until
+    /// `next_round_at` on the monotonic clock. A check moves its message to the end of the queue, so
+    /// the next round continues with the surplus transactions that this round has not reached.
+    fn check_round(
+        &self,
+        waiting: &mut WaitingHalfMessages,
+        next_round_at: Duration,
+    ) -> Result<(), PutError> {
         let BrokerState { node, store, .. } = &*self.state;
         let config = node.config();
         let params = TransactionCheckParams {
@@ -519,10 +528,47 @@ impl TransactionCheckService {
         // The round stops at the current end of the half queue, so it does not visit its own
         // copies.
         let half_queue_end = store.max_offset(TRANS_HALF_TOPIC, 0);
-        let mut batch = MoveBatch::default();
         waiting.begin_round();
-        let min_offset = half_queue_end - MAX_FOLLOWING_MESSAGES - waiting.following_allowance();
-        for offset in self.open_offsets_before(half_queue_end) {
+        let round = CheckRound {
+            params,
+            half_queue_end,
+            min_offset: half_queue_end - MAX_FOLLOWING_MESSAGES - waiting.following_allowance(),
+        };
+
+        let surplus_offsets = self.state.transaction_shares.surplus_offsets();
+        let is_surplus = |offset: &i64| surplus_offsets.binary_search(offset).is_ok();
+        let open_offsets = || self.open_offsets_before(half_queue_end);
+
+        let priority_offsets = open_offsets().filter(|offset| !is_surplus(offset));
+        self.check_messages(&round, priority_offsets, waiting, None)?;
+        if surplus_offsets.is_empty() {
+            return Ok(());
+        }
+
+        let open_surplus_offsets = open_offsets().filter(is_surplus);
+        self.check_messages(&round, open_surplus_offsets, waiting, Some(next_round_at))
+    }
+
+    /// Does the work of [`Self::check_round`] for the half messages at `offsets`, which must be in
+    /// ascending order. Stops at `deadline` on the monotonic clock, but reads at least one batch, so
+    /// that every round makes progress.
+    fn check_messages(
+        &self,
+        round: &CheckRound,
+        offsets: impl Iterator<Item = i64>,
+        waiting: &mut WaitingHalfMessages,
+        deadline: Option<Duration>,
+    ) -> Result<(), PutError> {
+        let CheckRound {
+            params,
+            half_queue_end,
+            min_offset,
+        } = *round;
+        let clock = &self.state.node.clock;
+        let mut batch = MoveBatch::default();
+        let mut read_count = 0;
+
+        for offset in offsets {
             if self.is_stopped() {
                 return Ok(());
             }
@@ -531,6 +577,12 @@ impl TransactionCheckService {
             if waiting.renew(offset, params.now_ms).is_some_and(may_stay) {
                 continue;
             }
+
+            if read_count >= BATCH_MESSAGES && deadline.is_some_and(|end| clock.monotonic() >= end)
+            {
+                break;
+            }
+            read_count += 1;
 
             let Some(bytes) = self.read_open_half_message(offset, half_queue_end) else {
                 continue;
@@ -935,6 +987,15 @@ impl TransactionCheckService {
         }
         availability
     }
+}
+
+/// The values that stay the same during one round of checks.
+struct CheckRound {
+    params: TransactionCheckParams,
+    /// The end of the half queue when the round began.
+    half_queue_end: i64,
+    /// Waiting half messages before this offset are copied to the end of the half queue.
+    min_offset: i64,
 }
 
 /// A batch of half messages that are copied to the end of the half queue together.

@@ -1,5 +1,6 @@
 //! The work that one user can cause with transactions is bounded.
 
+use broker_core::metadata::topic::TRANS_HALF_TOPIC;
 use protocol::message::MessageId;
 use protocol::response_code::NO_PERMISSION;
 
@@ -91,5 +92,59 @@ async fn one_user_cannot_use_up_the_open_transactions() {
     });
     state.half_messages.signal().wake();
     eventually("the shares are released", async || limit.used() == 0).await;
+    rig.broker.shutdown().await;
+}
+
+#[apply(simulated_test!)]
+async fn many_open_transactions_of_one_user_do_not_delay_the_checks_of_others() {
+    const NOISY_COUNT: usize = 200;
+    const PRIORITY_COUNT: usize = 2;
+    const QUIET_BODY_BYTES: usize = 4_000;
+    let rig = SharedBroker::start().await;
+    let state = &rig.broker.state;
+    eventually("the table is loaded", async || {
+        state.half_messages.is_loaded()
+    })
+    .await;
+    state.transaction_shares.set_priority_limit(PRIORITY_COUNT);
+    state.update_config(|config| config.transaction_check_interval = 3_600_000);
+
+    let noisy = rig.client("noisy");
+    for _ in 0..NOISY_COUNT {
+        assert_eq!(noisy.call(half_message(1)).await.code, SUCCESS);
+    }
+    let quiet_message = half_message(QUIET_BODY_BYTES);
+    assert_eq!(rig.client("quiet").call(quiet_message).await.code, SUCCESS);
+
+    // The broker pauses after it has asked a producer, so one batch of checks outlasts the interval.
+    let producer = json!({"clientID": "p", "producerDataSet": [{"groupName": "P"}]});
+    let heartbeat = request(code::HEART_BEAT, &[]).with_body(producer.to_string());
+    assert_eq!(noisy.call(heartbeat).await.code, SUCCESS);
+    state.update_config(|config| {
+        config.transaction_check_interval = 10;
+        config.transaction_time_out = 0;
+        config.transaction_check_max = 2;
+    });
+    state.half_messages.signal().wake();
+
+    // Each transaction is checked twice, and each check appends a copy to the half queue.
+    let original_count = NOISY_COUNT + 1;
+    let queue_end = || state.store.max_offset(TRANS_HALF_TOPIC, 0) as usize;
+    eventually("all checks are made", async || {
+        queue_end() == 3 * original_count
+    })
+    .await;
+
+    let is_quiet_copy = |index: &usize| {
+        let offset = (original_count + index) as i64;
+        let entries = state
+            .store
+            .query_consume_queue(TRANS_HALF_TOPIC, 0, offset, 1);
+        let (_, size, _) = entries.unwrap()[0];
+        size as usize > QUIET_BODY_BYTES
+    };
+    let quiet_checks: Vec<usize> = (0..2 * original_count).filter(is_quiet_copy).collect();
+    assert_eq!(quiet_checks[0], PRIORITY_COUNT);
+    assert!(quiet_checks[1] < NOISY_COUNT, "{quiet_checks:?}");
     rig.broker.shutdown().await;
 }
