@@ -42,7 +42,7 @@ use crate::node::role::ReplicaRole;
 use crate::node::store_config::store_config;
 use crate::node::{BrokerLifecyclePhase, BrokerNode};
 use crate::pop::PopLeaseTable;
-use crate::quota::QuotaLimiter;
+use crate::quota::{AuditPacer, QuotaLimiter};
 use crate::replication::acting_state::ActingMasterState;
 use crate::replication::election::{ControllerModeState, is_synchronous, required_replicas};
 use crate::replication::ha_client::SharedHaClientStatus;
@@ -196,6 +196,8 @@ pub struct BrokerState {
     /// Each user's share of the messages with a delay level that are due at the same time. Another
     /// thread delivers these messages, so they do not compete with timer messages.
     pub delay_level_shares: TimerShares,
+    /// Limits how fast each user can write to the audit log.
+    pub audit_pacer: AuditPacer,
     /// On a master: how much of the log each slave has.
     pub replicas: SlaveReplicaSet,
     /// In controller mode: this broker as a member of its group.
@@ -485,6 +487,7 @@ impl BrokerState {
             transaction_shares: TransactionShares::default(),
             timer_shares: TimerShares::default(),
             delay_level_shares: TimerShares::default(),
+            audit_pacer: AuditPacer::default(),
             pop_leases: PopLeaseTable::default(),
             timers,
             controller_mode_state: OnceLock::new(),

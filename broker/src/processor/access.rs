@@ -6,6 +6,7 @@
 //! itself is made in [`broker_core::access`].
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::access::{
@@ -532,9 +533,26 @@ pub(super) fn forwarded_address(
     signature.field(PRINCIPAL_ADDRESS)?.to_cow().parse().ok()
 }
 
+/// Returns how long a request must be deferred because it would be audited, and the ordinary `user`
+/// has written too much to the audit log. Returns `None` if the request may be served now. `needs`
+/// is the entry for the request's code in the permission table.
+#[inline(never)]
+pub(super) fn audit_delay(
+    broker: &BrokerState,
+    user: &str,
+    needs: RequiredPermission,
+) -> Option<Duration> {
+    if !needs.is_administrative() {
+        return None;
+    }
+
+    let now = broker.node.clock.monotonic();
+    broker.audit_pacer.delay(user, now)
+}
+
 /// Checks that the sender of `request` has the permissions that `needs` describes. `needs` is the
 /// entry for the request's code in the permission table. If an administrative request is allowed,
-/// this function also writes an audit record.
+/// this function also writes an audit record, which counts toward the sender's [`audit_delay`].
 ///
 /// Some handlers do the authorization themselves, after decoding the request. Their requests are
 /// not checked here.
@@ -542,17 +560,18 @@ pub(super) fn forwarded_address(
 /// The caller must pass this same `request` to the handler, so that the handler serves exactly what
 /// was authorized.
 pub(super) fn check(
+    broker: &BrokerState,
     authorizer: &Authorizer,
     principal: &Principal,
     request: &RemotingCommand,
     needs: RequiredPermission,
-    group_exists: &dyn Fn(&str) -> bool,
 ) -> Result<(), RequestError> {
     if needs.is_checked_by_handler() {
         return Ok(());
     }
 
-    let required = needs.required_permissions(authorizer, group_exists, request);
+    let group_exists = |name: &str| broker.metadata.groups.find(name).is_some();
+    let required = needs.required_permissions(authorizer, &group_exists, request);
     // Requests about users and their permissions name a user instead of a resource.
     let target_user = request.ext("username").or(request.ext("subject"));
     let describe_target = || target_user.map_or_else(|| names_of(&required.resources), quoted);
@@ -566,15 +585,23 @@ pub(super) fn check(
             .map(|resource| &*resource.name)
             .chain(target_user)
             .collect();
+        let subject = target_names.join(",");
         let operation = (code::name(request.code), request.code);
         let authorization_result = Ok(());
         audit(
             principal.address(),
             principal.user(),
             operation,
-            &target_names.join(","),
+            &subject,
             &authorization_result,
         );
+
+        if let Some(user) = principal.user_name()
+            && !principal.is_administrator()
+        {
+            let now = broker.node.clock.monotonic();
+            broker.audit_pacer.charge(user, subject.len(), now);
+        }
     }
     Ok(())
 }

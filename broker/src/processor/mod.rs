@@ -228,11 +228,9 @@ impl RequestDispatcher {
         let command = request.to_command();
         command.check_list_fields()?;
         if let Some(authorizer) = &self.authorizer {
-            let groups = &self.broker_context.state.metadata.groups;
+            let broker = &self.broker_context.state;
             let needs = routes::needs(command.code);
-            access::check(authorizer, principal, &command, needs, &|name| {
-                groups.find(name).is_some()
-            })?;
+            access::check(broker, authorizer, principal, &command, needs)?;
         }
         Ok(command)
     }
@@ -380,6 +378,13 @@ impl RequestDispatcher {
     ) {
         let context = &self.broker_context;
         let broker = &context.state;
+        if let Some(user) = principal.ordinary_user()
+            && let Some(delay) =
+                access::audit_delay(broker, user, routes::needs(request.header.code))
+        {
+            return connection.defer_request(delay);
+        }
+
         let command = match self.decode(principal, request) {
             Ok(command) => command,
             Err(error) => return error.write_send(broker, request, out),

@@ -4,6 +4,7 @@
 //! long a request waits, or that it is rejected. It neither sleeps nor reads a clock: `now` is
 //! always [`store::Clock::monotonic`].
 
+mod audit;
 mod rate;
 mod retries;
 
@@ -15,6 +16,7 @@ use protocol::quota::{Quota, QuotaKind};
 use runtime::sync::Mutex;
 use tokio::sync::Semaphore;
 
+pub use self::audit::AuditPacer;
 use self::rate::QuotaRateLimiter;
 use self::retries::MAX_CONCURRENT_RETRIES;
 

@@ -134,3 +134,42 @@ async fn one_user_cannot_send_unlimited_messages_with_a_delay_level() {
     assert_eq!(rig.client("quiet").call(delayed).await.code, SUCCESS);
     rig.broker.shutdown().await;
 }
+
+#[apply(simulated_test!)]
+async fn a_user_who_writes_too_much_to_the_audit_log_is_slowed_down() {
+    const BYTES_PER_SECOND: usize = 32 << 10;
+    const BURST_BYTES: usize = 4 << 20;
+    const WAIT: Duration = Duration::from_secs(10);
+    let rig = SharedBroker::start().await;
+    let state = &rig.broker.state;
+    let timed_call = async |user: &str, command: &RemotingCommand| {
+        let start = tokio::time::Instant::now();
+        let response = rig.client(user).call(command.clone()).await;
+        (response.code, start.elapsed())
+    };
+
+    // Both users have used up their burst. Then they send a request whose name costs 20 s.
+    // It is audited although the name is illegal.
+    let long_name = "x".repeat(20 * BYTES_PER_SECOND);
+    let list = json!({"topicList": [long_name]});
+    let delete_list = request(code::DELETE_TOPIC_IN_BROKER_LIST, &[]).with_body(list.to_string());
+    for user in ["chief", "noisy"] {
+        let now = state.node.clock.monotonic();
+        state.audit_pacer.charge(&user.into(), BURST_BYTES, now);
+        let (_, elapsed) = timed_call(user, &delete_list).await;
+        assert!(elapsed < WAIT, "{user}: {elapsed:?}");
+    }
+
+    let delete = request(code::DELETE_TOPIC_IN_BROKER, &[("topic", "U")]);
+    for (user, command, must_wait) in [
+        ("quiet", &delete, false),
+        ("chief", &delete, false),
+        ("noisy", &max_offset(), false),
+        ("noisy", &delete, true),
+    ] {
+        let (response_code, elapsed) = timed_call(user, command).await;
+        assert_eq!(response_code, SUCCESS, "{user}");
+        assert_eq!(elapsed > WAIT, must_wait, "{user}: {elapsed:?}");
+    }
+    rig.broker.shutdown().await;
+}

@@ -1,0 +1,45 @@
+//! Limits how fast one ordinary user can write to the audit log. The line of an allowed request must
+//! not be dropped, so the user's next administrative request waits instead.
+
+use std::collections::HashMap;
+use std::num::NonZeroU64;
+use std::sync::Arc;
+use std::time::Duration;
+
+use runtime::sync::Mutex;
+
+use super::nanoseconds;
+use super::rate::QuotaRateLimiter;
+
+/// The long-term rate at which one user may write to the audit log.
+const MAX_BYTES_PER_SECOND: NonZeroU64 = NonZeroU64::new(32 << 10).unwrap();
+/// A user may be this far ahead of its rate before it has to wait. That allows 4 MiB at once, so
+/// that a script can create thousands of topics at full speed.
+const BURST: Duration = Duration::from_secs(128);
+/// The estimated size of an audit line, without the names of the request's resources.
+const LINE_BYTES: usize = 256;
+/// The shortest wait. Without it, a user's many connections would all retry after every line.
+const MIN_DELAY: Duration = Duration::from_millis(100);
+
+/// The rate limiter of each ordinary user who has had an administrative request allowed.
+#[derive(Default)]
+pub struct AuditPacer(Mutex<HashMap<Arc<str>, QuotaRateLimiter>>);
+
+impl AuditPacer {
+    /// Returns how long the next administrative request of `user` must wait before this is called
+    /// again, or `None` if the request may be served now.
+    pub fn delay(&self, user: &str, now: Duration) -> Option<Duration> {
+        let owed_ns = self.0.lock().get(user)?.delay_ns(nanoseconds(now));
+        let delay = Duration::from_nanos(owed_ns).checked_sub(BURST)?;
+        Some(delay.max(MIN_DELAY))
+    }
+
+    /// Charges `user` for the audit record of a request whose resource names have `name_bytes`.
+    pub fn charge(&self, user: &Arc<str>, name_bytes: usize, now: Duration) {
+        let mut limiters = self.0.lock();
+        let limiter = limiters
+            .entry(Arc::clone(user))
+            .or_insert_with(|| QuotaRateLimiter::new(MAX_BYTES_PER_SECOND));
+        limiter.charge((LINE_BYTES + name_bytes) as u64, nanoseconds(now));
+    }
+}
