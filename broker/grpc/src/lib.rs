@@ -8,6 +8,7 @@
 
 mod budget;
 pub mod code;
+mod control_frames;
 #[cfg(any(test, feature = "fuzz"))]
 #[doc(hidden)]
 pub mod fuzz;

@@ -223,7 +223,7 @@ async fn serve_connection<
         .initial_connection_window_size(CONNECTION_WINDOW)
         .keep_alive_interval(KEEP_ALIVE)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT);
-    let connection = builder.serve_connection(TokioIo::new(SlicedStream(stream)), handler);
+    let connection = builder.serve_connection(TokioIo::new(SlicedStream::new(stream)), handler);
     tokio::pin!(connection);
 
     let shutdown_requested = shutdown.token.cancelled();

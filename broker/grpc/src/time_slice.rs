@@ -5,7 +5,8 @@
 //! the next slice.
 //!
 //! Reading has a limit of its own, because HTTP/2 handles frames such as `PING` and `SETTINGS`
-//! without starting a call. Busy calls therefore never keep a connection from reading.
+//! without starting a call. Busy calls therefore never keep a connection from reading. A single read
+//! cannot be interrupted, so the number of [control frames](crate::control_frames) in it is limited.
 
 use std::cell::Cell;
 use std::io::{self, IoSlice};
@@ -19,6 +20,8 @@ use futures::stream::FuturesUnordered;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::task::coop;
 use tokio::time::Instant;
+
+use crate::control_frames::{ControlFrameCounter, MAX_CONTROL_FRAMES_PER_READ};
 
 /// How long a connection may run calls without a pause. The slice is long enough for the
 /// acknowledgements of a batch of messages, so that they share one write to the log.
@@ -118,7 +121,33 @@ impl Future for SlicedCall {
 }
 
 /// The stream of a connection, which pauses reading when the time slice is over.
-pub(crate) struct SlicedStream<IO>(pub(crate) IO);
+pub(crate) struct SlicedStream<IO> {
+    stream: IO,
+    control_frames: ControlFrameCounter,
+}
+
+impl<IO> SlicedStream<IO> {
+    pub(crate) fn new(stream: IO) -> Self {
+        Self {
+            stream,
+            control_frames: ControlFrameCounter::new(),
+        }
+    }
+}
+
+/// Accounts for a read that has `frame_count` control frames. An error closes the connection.
+#[cold]
+fn admit_control_frames(frame_count: usize) -> io::Result<()> {
+    if frame_count > MAX_CONTROL_FRAMES_PER_READ {
+        return Err(io::Error::other(
+            "too many SETTINGS or GOAWAY frames at once",
+        ));
+    }
+
+    // However short this read was, check the clock before the next one.
+    UNMEASURED_BYTES.set(BYTES_PER_CLOCK_READ);
+    Ok(())
+}
 
 /// Returns whether the time slice allows more reading. If not, the slice is over, and the
 /// connection is polled again in a later slice.
@@ -148,10 +177,14 @@ impl<IO: AsyncRead + Unpin> AsyncRead for SlicedStream<IO> {
         }
 
         let earlier_bytes = buffer.filled().len();
-        let result = ready!(Pin::new(&mut self.0).poll_read(cx, buffer));
-        let read_bytes = buffer.filled().len() - earlier_bytes;
-        UNMEASURED_BYTES.set(UNMEASURED_BYTES.get() + read_bytes);
-        Poll::Ready(result)
+        ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
+        let input = &buffer.filled()[earlier_bytes..];
+        UNMEASURED_BYTES.set(UNMEASURED_BYTES.get() + input.len());
+
+        match self.control_frames.count(input) {
+            0 => Poll::Ready(Ok(())),
+            frame_count => Poll::Ready(admit_control_frames(frame_count)),
+        }
     }
 }
 
@@ -161,7 +194,7 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for SlicedStream<IO> {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(cx, bytes)
+        Pin::new(&mut self.stream).poll_write(cx, bytes)
     }
 
     fn poll_write_vectored(
@@ -169,19 +202,19 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for SlicedStream<IO> {
         cx: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write_vectored(cx, parts)
+        Pin::new(&mut self.stream).poll_write_vectored(cx, parts)
     }
 
     fn is_write_vectored(&self) -> bool {
-        self.0.is_write_vectored()
+        self.stream.is_write_vectored()
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(cx)
+        Pin::new(&mut self.stream).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_shutdown(cx)
+        Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 }
 
@@ -197,12 +230,13 @@ mod tests {
     use tokio::io::AsyncReadExt;
 
     use super::*;
+    use crate::control_frames::tests::{EMPTY_SETTINGS, PREFACE};
     use crate::wire::{GrpcResponseBody, GrpcResponseChunk};
 
     #[tokio::test(start_paused = true)]
     async fn input_that_is_slow_to_handle_is_read_in_several_slices() {
         let input = vec![0_u8; 10 * BYTES_PER_CLOCK_READ];
-        let mut stream = SlicedStream(input.as_slice());
+        let mut stream = SlicedStream::new(input.as_slice());
         let mut buffer = [0; BYTES_PER_CLOCK_READ];
 
         for _ in 0..3 {
@@ -217,6 +251,38 @@ mod tests {
             // HTTP/2 tries again after each new call.
             assert!(stream.read(&mut buffer).now_or_never().is_none());
             end(&mut Context::from_waker(std::task::Waker::noop()));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_time_slice_is_checked_after_each_read_with_a_control_frame() {
+        let input = [PREFACE, &EMPTY_SETTINGS.repeat(5)].concat();
+        let mut stream = SlicedStream::new(input.as_slice());
+        stream.read_exact(&mut [0; PREFACE.len()]).await.unwrap();
+
+        begin();
+        let mut buffer = [0; EMPTY_SETTINGS.len()];
+        let mut read_count = 0;
+        while let Some(Ok(1..)) = stream.read(&mut buffer).now_or_never() {
+            let _ = tokio::time::advance(TIME_SLICE).now_or_never();
+            read_count += 1;
+        }
+        end(&mut Context::from_waker(std::task::Waker::noop()));
+
+        assert_eq!(read_count, 2);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_control_frames_of_one_read_are_limited() {
+        for frame_count in [MAX_CONTROL_FRAMES_PER_READ, MAX_CONTROL_FRAMES_PER_READ + 1] {
+            let input = [PREFACE, &EMPTY_SETTINGS.repeat(frame_count)].concat();
+            let mut stream = SlicedStream::new(input.as_slice());
+
+            begin();
+            let result = stream.read(&mut [0; BYTES_PER_CLOCK_READ]).await;
+            end(&mut Context::from_waker(std::task::Waker::noop()));
+
+            assert_eq!(result.is_ok(), frame_count <= MAX_CONTROL_FRAMES_PER_READ);
         }
     }
 

@@ -1,0 +1,85 @@
+//! Counts the *control frames* in the input of a connection, which are `SETTINGS` and `GOAWAY`.
+//!
+//! These frames apply to all open calls of their connection, so their cost does not depend on their
+//! size. HTTP/2 handles all frames of one read without a pause, and has no limit of its own.
+
+/// The maximum number of control frames in one read. Clients send a few during the handshake and
+/// the shutdown, and otherwise at most one per round trip.
+pub(crate) const MAX_CONTROL_FRAMES_PER_READ: usize = 16;
+
+/// The length of the preface with which a client begins a connection.
+const PREFACE_BYTES: usize = 24;
+/// The length of a frame header.
+const HEADER_BYTES: usize = 9;
+/// The length of a frame header's *prefix*: three bytes for the payload length, and one for the type.
+const PREFIX_BYTES: usize = 4;
+
+const SETTINGS: u8 = 4;
+const GOAWAY: u8 = 7;
+
+/// Follows the frame boundaries in the input of one connection, without looking at payloads.
+pub(crate) struct ControlFrameCounter {
+    /// The number of input bytes before the next byte of a prefix.
+    skip_bytes: usize,
+    /// The next prefix, of which the first `prefix_len` bytes have arrived.
+    prefix: [u8; PREFIX_BYTES],
+    prefix_len: usize,
+}
+
+impl ControlFrameCounter {
+    pub(crate) fn new() -> Self {
+        Self {
+            skip_bytes: PREFACE_BYTES,
+            prefix: [0; PREFIX_BYTES],
+            prefix_len: 0,
+        }
+    }
+
+    /// Returns the number of control frames whose type is in `input`. Pass all input of the
+    /// connection to this method, in order.
+    #[inline]
+    pub(crate) fn count(&mut self, input: &[u8]) -> usize {
+        let mut frame_count = 0;
+        let mut position = self.skip_bytes;
+
+        while let Some(&byte) = input.get(position) {
+            position += 1;
+            self.prefix[self.prefix_len] = byte;
+            self.prefix_len += 1;
+            if self.prefix_len < PREFIX_BYTES {
+                continue;
+            }
+
+            let [high, middle, low, frame_type] = self.prefix;
+            let payload_bytes = u32::from_be_bytes([0, high, middle, low]) as usize;
+            frame_count += usize::from(matches!(frame_type, SETTINGS | GOAWAY));
+            position += HEADER_BYTES - PREFIX_BYTES + payload_bytes;
+            self.prefix_len = 0;
+        }
+
+        self.skip_bytes = position - input.len();
+        frame_count
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+
+    pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+    pub(crate) const EMPTY_SETTINGS: &[u8] = &[0, 0, 0, SETTINGS, 0, 0, 0, 0, 0];
+
+    #[test]
+    fn control_frames_are_counted_across_reads_but_not_within_payloads() {
+        let data_header: &[u8] = &[0, 1, 14, 0, 0, 0, 0, 0, 1];
+        let payload = EMPTY_SETTINGS.repeat(30);
+        let go_away: &[u8] = &[0, 0, 8, GOAWAY, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+        let input = [PREFACE, EMPTY_SETTINGS, data_header, &payload, go_away].concat();
+
+        for read_bytes in 1..=input.len() {
+            let mut counter = ControlFrameCounter::new();
+            let counts = input.chunks(read_bytes).map(|read| counter.count(read));
+            assert_eq!(counts.sum::<usize>(), 2, "{read_bytes}");
+        }
+    }
+}
