@@ -1,6 +1,7 @@
 //! Consumer requests other than pulls: group members (38), offsets (14, 15, 29–32) and queue locks
 //! (41, 42).
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +13,8 @@ use broker_core::node::role::ReplicaRole;
 use broker_core::state::DurabilityWaitError;
 use futures::future::join_all;
 use protocol::body::{
-    GetConsumerListByGroupResponseBody, LockBatchRequestBody, LockBatchResponseBody, TopicList,
+    GetConsumerListByGroupResponseBody, LockBatchRequestBody, LockBatchResponseBody, MessageQueue,
+    TopicList,
 };
 use protocol::constants::{MASTER_ID, RETRY_GROUP_TOPIC_PREFIX};
 use protocol::static_topic::LOGICAL_FIELD;
@@ -36,6 +38,8 @@ use crate::replication::ha::metadata_sync;
 /// replacement. The next master keeps the lock for 60 s before it can grant the lock to another
 /// consumer. So the two consumers never overlap.
 const MAX_UNCONFIRMED_RENEWALS: Duration = Duration::from_secs(15);
+/// The number of queues that a request locks before other tasks get their turn.
+const LOCK_SLICE_QUEUES: usize = 1_024;
 /// The timeout for asking another broker group whether a consumer group reads a topic. It is
 /// shorter than the request timeout of the waiting consumer, which is at least 3 s.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -672,17 +676,7 @@ pub(crate) async fn lock_batch_mq(
     // the log.
     let ack_epoch = broker.pending_send_acks.epoch();
     let term = broker.node.role.current().term;
-    if broker.node.elects_master() {
-        pop_request::require_master(&broker)?;
-    }
-
-    let locked_queues = broker.clients.locks.try_lock_batch(
-        principal.user_name(),
-        &lock_request.consumer_group,
-        &lock_request.mq_set,
-        &lock_request.client_id,
-        broker.node.clock.monotonic(),
-    );
+    let locked_queues = lock_in_slices(&broker, &principal, &lock_request).await?;
 
     // If this master may have been replaced, it must not report the locks as granted. Its successor
     // may grant the same locks to other consumers.
@@ -709,6 +703,38 @@ pub(crate) async fn lock_batch_mq(
     ok_json(&LockBatchResponseBody {
         lock_ok_mq_set: locked_queues,
     })
+}
+
+/// Tries to lock the queues of `request`, and returns those that the client now holds. After each
+/// [`LOCK_SLICE_QUEUES`] queues, the lock table and the event loop are free for other requests.
+async fn lock_in_slices(
+    broker: &BrokerState,
+    principal: &Principal,
+    request: &LockBatchRequestBody,
+) -> Result<BTreeSet<MessageQueue>, RequestError> {
+    let mut remaining_queues = request.mq_set.iter();
+    let mut locked_queues = BTreeSet::new();
+
+    loop {
+        // The broker's role can change between two slices.
+        if broker.node.elects_master() {
+            pop_request::require_master(broker)?;
+        }
+
+        let locked_slice = broker.clients.locks.try_lock_batch(
+            principal.user_name(),
+            &request.consumer_group,
+            remaining_queues.by_ref().take(LOCK_SLICE_QUEUES),
+            &request.client_id,
+            broker.node.clock.monotonic(),
+        );
+        locked_queues.extend(locked_slice);
+
+        if remaining_queues.len() == 0 {
+            return Ok(locked_queues);
+        }
+        tokio::task::yield_now().await;
+    }
 }
 
 /// Charges the locks that `request` would gain to the user's quota, because they are written to the
@@ -755,4 +781,49 @@ pub(crate) fn unlock_batch_mq(
         .locks
         .unlock_batch(&unlock.consumer_group, &unlock.mq_set, &unlock.client_id);
     ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use config::broker::BrokerConfig;
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_long_list_of_queues_is_locked_in_slices() {
+        const SLICES: usize = 2;
+        let directory = tempfile::tempdir().unwrap();
+        let config = BrokerConfig {
+            bind_address: "127.0.0.1".to_owned(),
+            listen_port: 0,
+            http_port: 0,
+            store_path_root_dir: directory.path().to_string_lossy().into_owned(),
+            mapped_file_size_commit_log: 1 << 20,
+            shutdown_drain_ms: 0,
+            ..BrokerConfig::default()
+        };
+        let settings = crate::BrokerSettings::new(config).unwrap();
+        let broker = crate::Broker::start(settings).await.unwrap();
+
+        let queues = (0..).map(|queue_id| MessageQueue::new("T", "b", queue_id));
+        let lock = LockBatchRequestBody {
+            client_id: "c".to_owned(),
+            consumer_group: "G".to_owned(),
+            mq_set: queues.take(SLICES * LOCK_SLICE_QUEUES).collect(),
+            only_this_broker: false,
+        };
+        let request = RemotingCommand::request(request_code::LOCK_BATCH_MQ).json_body(&lock);
+        let principal = Principal::unrestricted(([127, 0, 0, 1], 1).into());
+        let mut locking = Box::pin(lock_batch_mq(Arc::clone(&broker.state), principal, request));
+
+        let lock_memory = broker.state.clients.locks.memory();
+        assert!(locking.as_mut().now_or_never().is_none());
+        let slice_bytes = lock_memory.used();
+
+        let granted: LockBatchResponseBody = locking.await.unwrap().json().unwrap();
+        assert_eq!(granted.lock_ok_mq_set, lock.mq_set);
+        assert_eq!(lock_memory.used(), SLICES * slice_bytes);
+        broker.shutdown().await;
+    }
 }
