@@ -153,7 +153,8 @@ pub struct SendAck {
     pub payload: SendAckPayload,
     /// The log position at which the last message ends.
     pub end_phy_offset: u64,
-    /// The size of the request, which counts as in flight until the response is sent.
+    /// The bytes that count as in flight until the response is sent. For a send, this is the size of
+    /// the request.
     pub request_bytes: usize,
     /// When the request was read.
     pub received_at: Instant,

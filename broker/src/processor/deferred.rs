@@ -13,11 +13,17 @@ use tokio::time::Instant;
 
 use crate::append::group_commit::{DurabilityRequirement, SendAckWriter};
 
+/// What a request other than a send adds to the bytes in flight while its response waits.
+///
+/// `maxInFlightBytes` refuses only sends, and only sends count toward a user's share of it. If other
+/// requests counted with their size, one user could use them to get the sends of all users refused.
+/// The value is not 0, because [`Connection::in_flight`] also tells whether any response is waiting.
+const WAITING_REQUEST_BYTES: usize = 1;
+
 /// The details of a request that are needed to respond to it later.
 #[derive(Clone, Copy)]
 pub(super) struct DeferredResponseContext {
     pub(super) correlation: OwnedCorrelationFields,
-    request_frame_bytes: usize,
     pub(super) received_at: Instant,
 }
 
@@ -25,7 +31,6 @@ impl DeferredResponseContext {
     pub(super) fn of(request: &RemotingRequestView<'_>) -> Self {
         Self {
             correlation: request.reply_key(),
-            request_frame_bytes: request.frame_len,
             received_at: request.received,
         }
     }
@@ -55,7 +60,7 @@ impl DeferredResponseContext {
                 phy_offset: 0,
                 payload,
                 end_phy_offset,
-                request_bytes: self.request_frame_bytes,
+                request_bytes: WAITING_REQUEST_BYTES,
                 received_at: self.received_at,
                 ack_epoch_at_append: ack_epoch,
             },

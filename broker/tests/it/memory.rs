@@ -390,6 +390,32 @@ async fn a_body_that_is_kept_during_a_wait_needs_memory_for_its_decoded_form() {
 }
 
 #[tokio::test]
+async fn a_pop_that_waits_for_the_log_leaves_the_bytes_in_flight_to_sends() {
+    let rig = TestBroker::start_with(|config| config.sync_flush_timeout = 600_000).await;
+    rig.admin.create_topic("T", 1).await;
+    for _ in 0..2 {
+        produce(&rig, &[7]).await;
+    }
+    assert_eq!(pop(&rig.admin, "P", "1", "60000").await.len(), 1);
+
+    let store = &rig.broker.state.store;
+    store.set_confirm(ConfirmMode::External);
+    store.cap_confirm_at_log_end();
+    let mut peer = slow_peer(&rig).await;
+    let frame = pop_request("P", "T", "1", "0").to_frame();
+    peer.write_all(&frame).await.unwrap();
+
+    let acks = &rig.broker.state.pending_send_acks;
+    eventually("the response waits", async || acks.waiting() == 1).await;
+    assert_eq!(acks.bytes_in_flight(), 1);
+
+    store.advance_confirm(u64::MAX);
+    assert!(bodies(&read_response(&mut peer).await) == [[7]]);
+    assert_eq!(acks.bytes_in_flight(), 0);
+    rig.stop().await;
+}
+
+#[tokio::test]
 async fn small_pops_that_wait_for_the_log_are_counted_and_limited() {
     const POPS: usize = 20;
     const BODY: [u8; SMALL_BYTES / 2] = [7; _];
