@@ -199,8 +199,10 @@ impl CachedRemotingHeader {
         // backslash would change where a JSON string ends, so such a byte counts as a difference.
         let bytes = header.iter().zip(&self.header).zip(&self.fixed_byte_mask);
         let changed = bytes.fold(0, |changed, ((&new, &old), &fixed)| {
-            let ends_text = if new == b'"' || new == b'\\' { 0xFF } else { 0 };
-            changed | (new ^ old) & (fixed | ends_text)
+            let difference = new ^ old;
+            let ends_text = new == b'"' || new == b'\\';
+            let new_delimiter = if ends_text { difference } else { 0 };
+            changed | (difference & fixed) | new_delimiter
         });
         if changed != 0 {
             return None;

@@ -278,10 +278,12 @@ impl<'a> SendHeaderCacheHit<'a> {
 /// Whether these bytes are ASCII characters that need no escaping in JSON. The property separators
 /// need escaping, so they are not plain.
 fn is_plain(bytes: &[u8]) -> bool {
-    let is_special = |byte: u8| !(b' '..0x80).contains(&byte) || byte == b'"' || byte == b'\\';
-    !bytes
-        .iter()
-        .fold(false, |has_special, &byte| has_special | is_special(byte))
+    // The check has no branches, so that the compiler can vectorize it.
+    let special_bits = bytes.iter().fold(0, |special_bits, &byte| {
+        let is_unprintable = !(b' '..0x80).contains(&byte);
+        special_bits | u8::from(is_unprintable) | u8::from(byte == b'"') | u8::from(byte == b'\\')
+    });
+    special_bits == 0
 }
 
 /// Parses the value at `span`, if it consists only of digits.
