@@ -245,12 +245,11 @@ impl BrokerState {
         topic: &str,
     ) -> Result<(), ShareUsedUp> {
         let (table, usage) = self.offset_table(config, store::is_light_queue(topic));
-        for block in 0..=self.metadata.offsets.extra_blocks_per_pair(topic) {
-            // A pull stores an offset only when it finds a message, which may be much later.
-            let name = offset_charge_name(group, topic, block);
-            table.admit(user, &name, Creation::Deferred, usage)?;
-        }
-        Ok(())
+        let blocks = 0..=self.metadata.offsets.extra_blocks_per_pair(topic);
+        let names = blocks.map(|block| offset_charge_name(group, topic, block));
+
+        // A pull stores an offset only when it finds a message, which may be much later.
+        table.admit_all_deferred(user, names, usage)
     }
 
     /// Whether the table of offsets is crowded, and the group has no offsets for the topic yet. A

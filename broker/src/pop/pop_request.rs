@@ -81,8 +81,12 @@ pub(crate) fn validate(
         });
     } else {
         set_filter(broker, config, &mut pop, options.filter_type_and_expression)?;
-        let user = request.principal().ordinary_user();
-        broker.admit_pop_retry_topic(user, &request.group, &request.topic)?;
+
+        // An ordered pop needs no retry topic, because its messages are retried in their queue.
+        if pop.order_attempt_id.is_none() {
+            let user = request.principal().ordinary_user();
+            broker.admit_pop_retry_topic(user, &request.group, &request.topic)?;
+        }
     }
 
     pop.quotas().admit_connection(options.quota_permits)?;

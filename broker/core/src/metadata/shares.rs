@@ -168,6 +168,27 @@ impl TableShares {
         Ok(())
     }
 
+    /// Like [`Self::admit`] with [`Creation::Deferred`], for entries that are needed together. If
+    /// the user has no room for all of them, it is charged for none.
+    pub(crate) fn admit_all_deferred(
+        &self,
+        user: &str,
+        names: impl Iterator<Item = String> + Clone,
+        usage: TableUsage,
+    ) -> Result<(), ShareUsedUp> {
+        let mut ledger = self.ledger.lock();
+        let charges = ledger.charges_by_user.entry(user.into()).or_default();
+
+        let new_names = names.clone().filter(|name| !charges.contains_key(&**name));
+        let mut held_counts = charges.len()..charges.len() + new_names.count();
+        if held_counts.any(|held| held >= self.share(usage, held)) {
+            return Err(ShareUsedUp { table: self.table });
+        }
+
+        charges.extend(names.map(|name| (name.into(), DEFERRED_CHARGE_RELEASES)));
+        Ok(())
+    }
+
     /// How many entries may be charged to a user who has `held` charges now.
     fn share(&self, usage: TableUsage, held: usize) -> usize {
         let counted_entries = usage.entries.saturating_sub(usage.exempt_entries);

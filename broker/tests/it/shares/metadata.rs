@@ -231,6 +231,8 @@ async fn offsets_count_once_for_each_block_of_queues() {
     rig.assert_share_is_used_up([commit("%LMQ%new", "wide")])
         .await;
 
+    // The refused pair has taken nothing from the share, so a pair with fewer queues still fits.
+    rig.assert_served("noisy", commit("%LMQ%new", "T")).await;
     rig.assert_served("noisy", commit("%LMQ%g0", "wide")).await;
     rig.assert_served("quiet", commit("%LMQ%g0", "T")).await;
     rig.broker.shutdown().await;
@@ -266,6 +268,10 @@ async fn pops_from_light_queues_and_retry_topics_need_room_for_a_retry_topic() {
         assert!(admitted_count < 40);
     }
     assert!(is_refused("noisy", "%RETRY%G").await);
+
+    let ordered_pop = pop("G", "%LMQ%ordered").with_ext("order", "true");
+    let response = rig.client("noisy").call(ordered_pop).await;
+    assert!(!is_share_used_up(&response), "{response:?}");
 
     let last_queue = format!("%LMQ%q{}", admitted_count - 1);
     assert!(!is_refused("noisy", &last_queue).await);
