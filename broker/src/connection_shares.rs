@@ -18,9 +18,9 @@ use remoting::Connection;
 
 use crate::authorization::Principal;
 
-/// Ordinary users cannot protect one out of this many connections, so a value of 8 keeps an eighth
-/// of the connections available.
-const CONNECTIONS_PER_UNPROTECTED: usize = 8;
+/// The number of connections is divided by this number to get the part that is kept free for new
+/// clients. With 8, ordinary users together can protect at most seven eighths from being closed.
+const UNPROTECTED_PART_DIVISOR: usize = 8;
 
 /// The protected connections of ordinary users.
 pub(crate) struct ConnectionShares {
@@ -71,7 +71,7 @@ impl ConnectionShares {
         let connections = self
             .max_connections
             .min(runtime::descriptors::client_limit());
-        let unprotected = connections.div_ceil(CONNECTIONS_PER_UNPROTECTED);
+        let unprotected = connections.div_ceil(UNPROTECTED_PART_DIVISOR);
         self.protected.set_limit(connections - unprotected);
         self.protected.try_take(Some(user), 1)
     }

@@ -81,7 +81,7 @@ impl GrpcGateway {
         let has_parent_topic = parent.is_some();
 
         // Some clients send the change to every broker themselves. For such a client, apply the
-        // change only in this group.
+        // change only in this broker group, and do not forward it to the others.
         if has_parent_topic && subscribes_everywhere(&caller.call) {
             return self
                 .change_lite_subscriptions(caller, session, change)

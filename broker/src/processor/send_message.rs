@@ -103,8 +103,8 @@ pub(super) fn send(
                 queue_ack(local, request, stored, ack_epoch);
             }
         }
-        // A quota makes the send wait. Do not put the configuration and the topic table back into
-        // `local`, because they may change during the wait.
+        // A quota delays the send. The other cases cache the configuration and the topic table in
+        // `local` for the next send. Skip that here, because both may change during the delay.
         Err(SendNotAppendedReason::Deferred(delay)) => {
             return local.throttled_sends.defer(connection, request, delay);
         }

@@ -506,16 +506,16 @@ impl Recovery<'_> {
             inputs.index_recovery_start(last_indexed_phy_offset, index.is_newest_file_empty())
         });
 
-        // The replay does not repair the units of records before `queue_start`. So tell the queues
-        // which units they must have. Each queue can then detect missing units when it is loaded.
-        //
-        // Skip this if the replay starts before the position up to which the queues were synced.
-        // The replay starts that early only if it rebuilds all queues anyway.
+        // The replay rebuilds queue entries only from `queue_start` on, so earlier entries must
+        // already be on disk. Tell each queue which entries to expect, so that it notices missing
+        // ones when it is loaded. That is unnecessary if the replay rebuilds all queues.
+        let rebuilds_all_queues =
+            saved_offsets.is_none_or(|offsets| queue_start < offsets.dispatch_synced_phy_offset);
         if let Some(offsets) = saved_offsets
-            && queue_start >= offsets.dispatch_synced_phy_offset
+            && !rebuilds_all_queues
         {
-            // The table does not cover the records between its last sync and `queue_start`, so add
-            // their units to it.
+            // The table lists the entries up to `queue_table_end_phy_offset`. Read the remaining
+            // entries, up to `queue_start`, from the log.
             let unsynced_range = offsets.queue_table_end_phy_offset..queue_start;
             expect_unsynced_units(
                 self.log,

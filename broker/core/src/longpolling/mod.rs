@@ -158,23 +158,22 @@ impl ValidatedPullRequest {
         Ok(())
     }
 
-    /// Whether a new message may match this pull. If it does not match, and it is the next message
-    /// that the pull would read, this also advances the pull's offset past it.
-    fn wants_or_skips(
-        &mut self,
+    /// Whether a new message may match this pull.
+    fn may_match(
+        &self,
         store: &MessageStore,
         arrival: &DispatchedMessage,
         budget: &StepBudget,
     ) -> bool {
-        if self.queue_offset <= arrival.queue_offset
+        self.queue_offset <= arrival.queue_offset
             && store.matches_arrival(arrival, &self.filter.as_filter(), budget)
-        {
-            return true;
-        }
+    }
 
+    /// Advances the pull's offset past a new message, if that is the next message that the pull
+    /// would read.
+    fn skip(&mut self, arrival: &DispatchedMessage) {
         let is_next_message = self.queue_offset == arrival.queue_offset;
         self.queue_offset += i64::from(is_next_message);
-        false
     }
 
     /// The fields that the response copies from the request.
@@ -354,9 +353,10 @@ impl PullRequestHoldService {
             self.wake_pops_for_messages(store, arrivals);
         }
 
-        // `budget` limits the comparisons of pulls with messages. `response_budget` limits the
-        // bytes that this thread would copy into responses if it answered the woken pulls itself.
-        let budget = StepBudget::new(ARRIVAL_STEPS);
+        // `comparison_budget` limits the comparisons of pulls with messages. This thread responds
+        // to woken pulls itself until their responses have used up `response_budget`. Another
+        // thread responds to the remaining pulls.
+        let comparison_budget = StepBudget::new(ARRIVAL_STEPS);
         let response_budget = StepBudget::new(ARRIVAL_STEPS);
         let mut woken = WokenPulls::default();
         let mut table = self.table.lock();
@@ -367,13 +367,17 @@ impl PullRequestHoldService {
             };
 
             // If there are too many pulls to compare, wake all pulls of the queue.
-            if !budget.spend(pulls.len() * VISIT_STEPS) {
+            if !comparison_budget.spend(pulls.len() * VISIT_STEPS) {
                 woken.add_list(std::mem::take(pulls));
                 continue;
             }
 
             let matching = pulls.extract_if(.., |_, pull| {
-                pull.request.wants_or_skips(store, arrival, &budget)
+                let is_match = pull.request.may_match(store, arrival, &comparison_budget);
+                if !is_match {
+                    pull.request.skip(arrival);
+                }
+                is_match
             });
             for (_, pull) in matching {
                 let is_cheap = response_budget.spend(arrival.size as usize / COPIED_BYTES_PER_STEP);
