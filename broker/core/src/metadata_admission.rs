@@ -54,7 +54,7 @@ impl BrokerState {
         } else {
             (&shares.topics, self.topic_usage())
         };
-        table.admit(user, topic, Creation::Immediate, usage)
+        table.admit(user, [topic], Creation::Immediate, usage)
     }
 
     /// Checks that `user` may create the topic with `queue_count` queues, unless the topic exists.
@@ -88,10 +88,13 @@ impl BrokerState {
         }
 
         let new_blocks = self.extra_queue_blocks_of(topic)..extra_queue_blocks(queue_count);
-        for block in new_blocks.clone() {
-            let name = format!("{topic}{PAIR_SEPARATOR}{block}");
-            shares.admit(user, &name, Creation::Immediate, usage)?;
-        }
+        let block_name = |block| format!("{topic}{PAIR_SEPARATOR}{block}");
+        shares.admit(
+            user,
+            new_blocks.clone().map(block_name),
+            Creation::Immediate,
+            usage,
+        )?;
         self.admit_growth_of_offsets(user, topic, new_blocks)
     }
 
@@ -110,12 +113,11 @@ impl BrokerState {
         let offsets = &self.metadata.offsets;
         let groups = offsets.groups_paired_with(topic);
         let (table, usage) = self.offset_table(&self.node.config(), false);
-        for group in &groups {
-            for extra_block in new_blocks.clone() {
-                let name = offset_charge_name(group, topic, extra_block + 1);
-                table.admit(user, &name, Creation::Immediate, usage)?;
-            }
-        }
+        let names = groups.iter().flat_map(|group| {
+            let charge_name = move |extra_block| offset_charge_name(group, topic, extra_block + 1);
+            new_blocks.clone().map(charge_name)
+        });
+        table.admit(user, names, Creation::Immediate, usage)?;
 
         offsets.expect_queue_blocks(groups.len() * new_blocks.len());
         Ok(())
@@ -153,7 +155,7 @@ impl BrokerState {
         let usage = self.group_topic_usage();
         shares
             .group_topics
-            .admit(user, &pair, Creation::Immediate, usage)?;
+            .admit(user, [&pair], Creation::Immediate, usage)?;
         shares.expected_retry_topics.lock().insert(pair);
         Ok(())
     }
@@ -163,7 +165,7 @@ impl BrokerState {
         match user {
             Some(user) if !self.metadata.groups.contains(group) => {
                 let shares = &self.metadata.shares.groups;
-                shares.admit(user, group, Creation::Immediate, self.group_usage())
+                shares.admit(user, [group], Creation::Immediate, self.group_usage())
             }
             _ => Ok(()),
         }
@@ -188,7 +190,7 @@ impl BrokerState {
         let pair = format!("{group}{PAIR_SEPARATOR}{topic}");
         shares.admit(
             user,
-            &pair,
+            [pair],
             Creation::Immediate,
             self.forbidden_pair_usage(),
         )
@@ -249,7 +251,7 @@ impl BrokerState {
         let names = blocks.map(|block| offset_charge_name(group, topic, block));
 
         // A pull stores an offset only when it finds a message, which may be much later.
-        table.admit_all_deferred(user, names, usage)
+        table.admit(user, names, Creation::Deferred, usage)
     }
 
     /// Whether the table of offsets is crowded, and the group has no offsets for the topic yet. A
@@ -280,7 +282,7 @@ impl BrokerState {
         {
             return Ok(());
         }
-        shares.admit(user, queue, creation, self.light_queue_usage())
+        shares.admit(user, [queue], creation, self.light_queue_usage())
     }
 
     /// Returns the room of deleted entries to their users. Call this every few seconds.

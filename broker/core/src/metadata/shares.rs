@@ -130,62 +130,75 @@ impl TableShares {
         limit == usize::MAX && !self.has_memory_limit()
     }
 
+    /// The number of entries at which the table becomes crowded.
+    #[inline]
+    fn crowded_size(&self, usage: TableUsage) -> usize {
+        let capacity = self.capacity(usage);
+        capacity - capacity / 4
+    }
+
     /// Whether new entries are charged to their users.
     #[inline]
     pub(crate) fn is_crowded(&self, usage: TableUsage) -> bool {
-        let capacity = self.capacity(usage);
-        usage.entries >= capacity - capacity / 4
+        usage.entries >= self.crowded_size(usage)
     }
 
-    /// Lets `user` add the entry `name`, which the table does not have yet.
+    /// Lets `user` add the entries `names`, which are distinct and which the table does not have yet.
+    /// If the user has no room for all of them, it is charged for none.
     pub(crate) fn admit(
         &self,
         user: &str,
-        name: &str,
+        names: impl IntoIterator<Item: AsRef<str>>,
         creation: Creation,
         usage: TableUsage,
     ) -> Result<(), ShareUsedUp> {
         let mut ledger = self.ledger.lock();
-        let expected_usage = TableUsage {
-            entries: usage.entries.max(ledger.expected_entries),
-            ..usage
+        let mut names = names.into_iter().peekable();
+
+        // The entries that fit before the table is crowded are free of charge.
+        let expected_entries = usage.entries.max(ledger.expected_entries);
+        let free_room = match creation {
+            Creation::Immediate => self.crowded_size(usage).saturating_sub(expected_entries),
+            Creation::Deferred => 0,
         };
+        let free_count = names.by_ref().take(free_room).count();
 
-        if creation == Creation::Deferred || self.is_crowded(expected_usage) {
+        if names.peek().is_some() {
             let charges = ledger.charges_by_user.entry(user.into()).or_default();
-            let is_charged = charges.contains_key(name);
-            if !is_charged && charges.len() >= self.share(usage, charges.len()) {
-                return Err(ShareUsedUp { table: self.table });
-            }
-
-            let releases_left = charges.entry(name.into()).or_default();
-            if creation == Creation::Deferred {
-                *releases_left = DEFERRED_CHARGE_RELEASES;
-            }
-        } else {
-            ledger.expected_entries = expected_usage.entries + 1;
+            self.charge(charges, names, creation, usage)?;
+        }
+        if free_count > 0 {
+            ledger.expected_entries = expected_entries + free_count;
         }
         Ok(())
     }
 
-    /// Like [`Self::admit`] with [`Creation::Deferred`], for entries that are needed together. If
-    /// the user has no room for all of them, it is charged for none.
-    pub(crate) fn admit_all_deferred(
+    /// Adds all of `names` to a user's `charges`, or none if they exceed the user's share.
+    fn charge(
         &self,
-        user: &str,
-        names: impl Iterator<Item = String> + Clone,
+        charges: &mut Charges,
+        names: impl Iterator<Item: AsRef<str>>,
+        creation: Creation,
         usage: TableUsage,
     ) -> Result<(), ShareUsedUp> {
-        let mut ledger = self.ledger.lock();
-        let charges = ledger.charges_by_user.entry(user.into()).or_default();
-
-        let new_names = names.clone().filter(|name| !charges.contains_key(&**name));
-        let mut held_counts = charges.len()..charges.len() + new_names.count();
-        if held_counts.any(|held| held >= self.share(usage, held)) {
-            return Err(ShareUsedUp { table: self.table });
+        let mut held_count = charges.len();
+        let mut admitted_names = Vec::new();
+        for name in names {
+            if !charges.contains_key(name.as_ref()) {
+                if held_count >= self.share(usage, held_count) {
+                    return Err(ShareUsedUp { table: self.table });
+                }
+                held_count += 1;
+            }
+            admitted_names.push(name);
         }
 
-        charges.extend(names.map(|name| (name.into(), DEFERRED_CHARGE_RELEASES)));
+        for name in admitted_names {
+            let releases_left = charges.entry(name.as_ref().into()).or_default();
+            if creation == Creation::Deferred {
+                *releases_left = DEFERRED_CHARGE_RELEASES;
+            }
+        }
         Ok(())
     }
 
@@ -321,7 +334,7 @@ mod tests {
         loop {
             let name = table.entries.to_string();
             if shares
-                .admit(user, &name, Creation::Immediate, *table)
+                .admit(user, [name], Creation::Immediate, *table)
                 .is_err()
             {
                 return table.entries - entries_before;
@@ -353,7 +366,7 @@ mod tests {
 
         shares.release(table, |name| name != "250");
         table.entries -= 1;
-        let admit = |user| shares.admit(user, "new", Creation::Immediate, table);
+        let admit = |user| shares.admit(user, ["new"], Creation::Immediate, table);
         assert!(admit("noisy").is_err());
         assert!(admit("quiet").is_ok());
     }
@@ -363,7 +376,7 @@ mod tests {
         let shares = MetadataShares::new(None).topics;
         let empty_table = usage(320, 0);
         let admitted_count = |creation, names: std::ops::Range<usize>| {
-            let admit = |name: &usize| shares.admit("a", &name.to_string(), creation, empty_table);
+            let admit = |name: &usize| shares.admit("a", [name.to_string()], creation, empty_table);
             names.filter(|name| admit(name).is_ok()).count()
         };
         assert_eq!(admitted_count(Creation::Immediate, 0..320), 240 + 10);
@@ -378,6 +391,21 @@ mod tests {
             shares.release(empty_table, |_| false);
         }
         assert_eq!(admitted_count(Creation::Deferred, 40..60), 10);
+    }
+
+    #[test]
+    fn a_refused_list_of_entries_takes_no_room() {
+        for (creation, room) in [(Creation::Immediate, 240 + 10), (Creation::Deferred, 10)] {
+            let shares = MetadataShares::new(None).topics;
+            let admit = |prefix: &str, count: usize| {
+                let names = (0..count).map(|number| format!("{prefix}{number}"));
+                shares.admit("a", names, creation, usage(320, 0))
+            };
+
+            assert!(admit("refused", room + 1).is_err());
+            assert!(admit("admitted", room).is_ok());
+            assert!(admit("late", 1).is_err());
+        }
     }
 
     #[test]
