@@ -65,7 +65,7 @@ impl PerMessageCostMetric {
     fn threshold(self) -> f64 {
         match self {
             Self::Send => 11_000.0,
-            Self::Pull => 1_150.0,
+            Self::Pull => 820.0,
             Self::PullFromFile => 2_600.0,
             Self::Filter => 1_200.0,
             Self::Waiting => 5.0,
