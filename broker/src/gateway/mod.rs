@@ -59,8 +59,6 @@ use crate::forward::{GroupLinkPool, GroupLinks};
 use crate::processor::client_manage::MAX_NAME_BYTES;
 use crate::request_error::RequestError;
 
-/// The maximum size of a request: 32 messages of 4 MiB, as in upstream.
-const REQUEST_BYTES: usize = 130 << 20;
 /// The most calls that one connection may have in flight.
 const MAX_CONCURRENT_CALLS: u32 = 10_000;
 /// How long calls may go on after a shutdown was requested.
@@ -182,7 +180,8 @@ pub(crate) async fn serve(
     let limits = GrpcServerLimits {
         max_connections,
         max_requests_per_connection: MAX_CONCURRENT_CALLS,
-        max_request_bytes: REQUEST_BYTES,
+        // A request is held in memory as a whole, so it has the same limit as a remoting frame.
+        max_request_bytes: protocol::MAX_FRAME,
         shutdown_grace_period: LINGER,
         memory: gateway.broker.node.memory.clone(),
         event_loop: gateway.broker.event_loop.clone(),

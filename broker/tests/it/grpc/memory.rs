@@ -220,3 +220,24 @@ async fn compressed_bodies_of_one_call_share_the_size_limit_of_a_message() {
     }
     rig.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_send_call_may_not_be_larger_than_a_remoting_frame() {
+    let (rig, port) = rig(&Arc::default()).await;
+    let client = GrpcTestClient::connect(port, "client").await;
+    let message = Message {
+        topic: Some(Resource::named("T")),
+        body: vec![0; 1 << 20].into(),
+        ..Message::default()
+    };
+    let request = SendMessageRequest {
+        messages: vec![message; protocol::MAX_FRAME >> 20],
+    };
+
+    let codec = ProstCodec::<SendMessageRequest, SendMessageResponse>::default();
+    let mut grpc = client.grpc().await;
+    let response = grpc.unary(client.request(request), path("SendMessage"), codec);
+    let status = response.await.unwrap_err();
+    assert_eq!(status.code(), tonic::Code::ResourceExhausted, "{status}");
+    rig.stop().await;
+}
