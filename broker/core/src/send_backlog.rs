@@ -93,8 +93,9 @@ impl BacklogShares {
 pub struct SendBacklogs {
     /// The requests that wait for their response. The limit is `maxInFlightBytes`.
     pub in_flight: BacklogShares,
-    /// The records that a dledger group has not committed yet, including those of oneway sends. The
-    /// limit is [`MAX_UNCOMMITTED_BYTES`].
+    /// The records that a dledger group has not committed yet, including those of oneway sends and
+    /// of transaction commits. The shares are parts of [`MAX_UNCOMMITTED_BYTES`], or of
+    /// `maxInFlightBytes` if that is lower.
     pub uncommitted: BacklogShares,
 }
 

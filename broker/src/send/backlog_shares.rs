@@ -1,17 +1,18 @@
-//! Applies [`broker_core::send_backlog`] to the send requests of ordinary users.
+//! Applies [`broker_core::send_backlog`] to the send requests and transaction commits of ordinary
+//! users.
 
 use std::sync::Arc;
 
 use broker_core::BrokerState;
 use broker_core::ack::SendAckLevel;
-use broker_core::send_backlog::{BacklogSize, MAX_UNCOMMITTED_BYTES, SendRun};
+use broker_core::send_backlog::{BacklogShares, BacklogSize, MAX_UNCOMMITTED_BYTES, SendRun};
 use config::broker::BrokerConfig;
 use store::AppendResult;
 
 use crate::authorization::Principal;
 
-/// A user's send request at a time when a backlog is large enough to be counted by user.
-pub(super) struct BackloggedSend<'a> {
+/// A user's send request or transaction commit at a time when a backlog is large enough to be counted by user.
+pub(crate) struct BackloggedSend<'a> {
     broker: &'a BrokerState,
     user: &'a Arc<str>,
     in_flight: BacklogSize,
@@ -21,7 +22,7 @@ pub(super) struct BackloggedSend<'a> {
 impl<'a> BackloggedSend<'a> {
     /// Returns `None` if the send needs no share, which is the usual case.
     #[inline]
-    pub(super) fn of(
+    pub(crate) fn of(
         broker: &'a BrokerState,
         config: &BrokerConfig,
         principal: &'a Principal,
@@ -42,7 +43,7 @@ impl<'a> BackloggedSend<'a> {
         };
         let uncommitted = BacklogSize {
             bytes: uncommitted_bytes as usize,
-            limit: MAX_UNCOMMITTED_BYTES as usize,
+            limit: in_flight.limit.min(MAX_UNCOMMITTED_BYTES as usize),
         };
 
         let is_counted = in_flight.is_counted() || uncommitted.is_counted();
@@ -57,17 +58,21 @@ impl<'a> BackloggedSend<'a> {
     /// Whether the user is within its share of both backlogs.
     #[cold]
     pub(super) fn has_room(&self) -> bool {
+        let in_flight_shares = &self.broker.send_backlogs.in_flight;
+        self.has_room_in(in_flight_shares, self.in_flight) && self.has_room_for_records()
+    }
+
+    /// Whether the user is within its share of the records that are not committed yet.
+    #[cold]
+    pub(crate) fn has_room_for_records(&self) -> bool {
+        self.has_room_in(&self.broker.send_backlogs.uncommitted, self.uncommitted)
+    }
+
+    fn has_room_in(&self, shares: &BacklogShares, size: BacklogSize) -> bool {
         let marks = self.broker.store.watermarks();
         let replicated = self.broker.replicas.replicated_position();
         let durable_offset = |level: SendAckLevel| level.durable_offset(&marks, replicated);
-
-        let backlogs = &self.broker.send_backlogs;
-        backlogs
-            .in_flight
-            .has_room(self.user, self.in_flight, durable_offset)
-            && backlogs
-                .uncommitted
-                .has_room(self.user, self.uncommitted, durable_offset)
+        shares.has_room(self.user, size, durable_offset)
     }
 
     /// Counts the send after its messages were appended. `in_flight_bytes` is what the request adds
@@ -91,15 +96,21 @@ impl<'a> BackloggedSend<'a> {
             backlogs.in_flight.add(self.user, self.in_flight, request);
         }
 
+        let record_bytes = (end_phy_offset - appended.phy_offset) as usize;
+        self.count_records(end_phy_offset, record_bytes);
+    }
+
+    /// Counts records of `bytes` bytes that were appended for the user, and end at `end_phy_offset`.
+    #[cold]
+    pub(crate) fn count_records(&self, end_phy_offset: u64, bytes: usize) {
         if self.uncommitted.is_counted() {
             let records = SendRun {
                 level: SendAckLevel::Confirmed,
                 end_phy_offset,
-                bytes: (end_phy_offset - appended.phy_offset) as usize,
+                bytes,
             };
-            backlogs
-                .uncommitted
-                .add(self.user, self.uncommitted, records);
+            let shares = &self.broker.send_backlogs.uncommitted;
+            shares.add(self.user, self.uncommitted, records);
         }
     }
 }

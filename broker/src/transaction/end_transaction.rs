@@ -9,7 +9,8 @@ use protocol::{request_code, response_code};
 use crate::append::group_commit::DurabilityRequirement;
 use crate::append::half_message::{HalfMessage, TransactionDecision};
 use crate::authorization::{AccessControlledRequest, AclResources, Authorized, publish_resource};
-use crate::request_error::RequestError;
+use crate::request_error::{RequestError, busy};
+use crate::send::backlog_shares::BackloggedSend;
 use crate::send::put::MessageAppender;
 
 /// How long a request waits for the table of half messages to be loaded. After this time the
@@ -127,11 +128,30 @@ fn end(
             topic.is_queue_cold(&appender.broker.store, queue_id)
         })
     };
-    if !may_block && request.decision == TransactionDecision::Commit && is_real_queue_cold() {
+    let is_commit = request.decision == TransactionDecision::Commit;
+    if !may_block && is_commit && is_real_queue_cold() {
         return Ok(None);
     }
 
+    // A commit stores the whole message again, so it needs room in the user's share of the records
+    // that wait to be replicated. After a refusal, a transaction check asks the producer again.
+    let backlog = if is_commit {
+        BackloggedSend::of(appender.broker, appender.config, request.principal())
+    } else {
+        None
+    };
+    if backlog
+        .as_ref()
+        .is_some_and(|commit| !commit.has_room_for_records())
+    {
+        return Err(busy());
+    }
+
     let ended = appender.end_transaction(&half, request.decision, may_block)?;
+    if let (Some(commit), Some(ended)) = (&backlog, &ended) {
+        commit.count_records(ended.end_phy_offset, half_message.len());
+    }
+
     Ok(ended.map(|ended| DurabilityRequirement {
         ack_level: ended.level,
         end_phy_offset: ended.end_phy_offset,

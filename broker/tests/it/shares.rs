@@ -94,6 +94,20 @@ impl SharedBroker {
         response.is_success().then_some((client, connection))
     }
 
+    /// Sends a request. Returns true if its response waits for the log to become durable, and false
+    /// if the broker is busy.
+    async fn is_waiting(&self, client: &TestClient, request: RemotingCommand) -> bool {
+        let acks = &self.broker.state.pending_send_acks;
+        let earlier_count = acks.waiting();
+        tokio::select! {
+            response = client.call(request) => {
+                assert_eq!(response.code, SYSTEM_BUSY);
+                false
+            }
+            () = eventually("it waits", async || acks.waiting() > earlier_count) => true,
+        }
+    }
+
     /// Tries to open as many connections as the broker allows in total.
     async fn crowd(&self, user: &str, request: &RemotingCommand) -> Vec<OpenConnection> {
         let mut connections = Vec::new();
@@ -401,19 +415,7 @@ async fn one_user_cannot_use_up_the_bytes_in_flight() {
     let policy = InSyncReplicaPolicy::new(&state.node.config());
     state.replicas.evaluate(0, &policy);
 
-    // Returns whether a send waits for the slave, instead of being refused.
-    let is_accepted = async |client: &TestClient| {
-        let acks = &state.pending_send_acks;
-        let earlier_count = acks.waiting();
-        tokio::select! {
-            response = client.call(send.clone()) => {
-                assert_eq!(response.code, SYSTEM_BUSY);
-                false
-            }
-            () = eventually("it waits", async || acks.waiting() > earlier_count) => true,
-        }
-    };
-
+    let is_accepted = async |client: &TestClient| rig.is_waiting(client, send.clone()).await;
     let noisy = rig.client("noisy");
     while is_accepted(&noisy).await {}
     assert!(state.pending_send_acks.bytes_in_flight() > 3 << 18);

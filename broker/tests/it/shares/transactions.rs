@@ -1,6 +1,9 @@
 //! The work that one user can cause with transactions is bounded.
 
+use broker::BrokerSettings;
 use broker_core::metadata::topic::TRANS_HALF_TOPIC;
+use config::broker::FlushDiskType;
+use harness::{DiskFault, DiskOperation, SimulatedDisk};
 use protocol::message::MessageId;
 use protocol::response_code::NO_PERMISSION;
 
@@ -52,6 +55,61 @@ async fn a_commit_without_permission_does_not_copy_the_half_message() {
     assert_eq!(producer.call(end_request).await.code, SUCCESS);
     let pulled = producer.call(pull_request("G", "T", 0, 0, "*", 0)).await;
     assert!(pulled.body.len() > BODY_BYTES);
+    rig.broker.shutdown().await;
+}
+
+#[apply(simulated_test!)]
+async fn one_user_cannot_use_up_the_uncommitted_bytes_with_transaction_commits() {
+    const BODY_BYTES: usize = 40_000;
+    const LIMIT_BYTES: usize = 1 << 20;
+    let directory = tempfile::tempdir().unwrap();
+    let config = BrokerConfig {
+        enable_dleger_commit_log: true,
+        d_leger_peers: format!("n0-127.0.0.1:{}", free_port()),
+        d_leger_self_id: "n0".to_owned(),
+        flush_disk_type: FlushDiskType::SyncFlush,
+        max_in_flight_bytes: LIMIT_BYTES as i64,
+        ..secured(small_config(directory.path()))
+    };
+    let settings = BrokerSettings::new(config).unwrap();
+    let disk = Arc::new(SimulatedDisk::default());
+    let starting = Broker::start_on_disk(settings, Arc::new(store::SystemClock), disk.clone());
+    let broker = starting.await.unwrap();
+    eventually("it leads", async || {
+        broker.ready().is_ok() && broker.state.node.is_master()
+    })
+    .await;
+
+    let rig = SharedBroker::with_users(broker, directory).await;
+    let noisy = rig.client("noisy");
+    let quiet = rig.client("quiet");
+    let quiet_commit = commit(&quiet.call(half_message(BODY_BYTES)).await);
+    let mut noisy_commits = Vec::new();
+    for _ in 0..=LIMIT_BYTES / BODY_BYTES {
+        noisy_commits.push(commit(&noisy.call(half_message(BODY_BYTES)).await));
+    }
+
+    // The group commits nothing while its only disk hangs.
+    disk.faults.begin(DiskOperation::SyncData, DiskFault::Hang);
+    let mut accepted_count = 0;
+    for request in &noisy_commits {
+        accepted_count += usize::from(rig.is_waiting(&noisy, request.clone()).await);
+    }
+    assert!(accepted_count < noisy_commits.len());
+    assert!(accepted_count * BODY_BYTES > LIMIT_BYTES / 2);
+    assert!(rig.is_waiting(&quiet, quiet_commit).await);
+
+    // A refused commit leaves its transaction open.
+    disk.faults.end();
+    let store = &rig.broker.state.store;
+    eventually("the group has caught up", async || {
+        store.confirm_offset() == store.appended_offset()
+    })
+    .await;
+    for request in &noisy_commits {
+        assert_eq!(noisy.call(request.clone()).await.code, SUCCESS);
+    }
+    assert_eq!(store.max_offset("T", 0), 1 + noisy_commits.len() as i64);
     rig.broker.shutdown().await;
 }
 
