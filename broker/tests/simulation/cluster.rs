@@ -20,6 +20,7 @@ use store::{Clock, SystemClock};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
+use crate::demanding::limits::OPEN_FILE_LIMIT;
 use crate::ledger::Ledger;
 use crate::topology::{BROKER_PORT, Mode, NAME_SERVER_PORT, ServerId, Topology};
 
@@ -287,6 +288,9 @@ impl Cluster {
         let disk = Arc::clone(&server.volume.disk);
         let is_full = server.volume.used_percent() == 100;
         let process = self.hosts[&ip].start_process();
+        if id.group().is_some() && topology.limits_seed.is_some() {
+            process.limit_open_files(OPEN_FILE_LIMIT);
+        }
 
         let main = process.spawn(async move {
             // Give the host time to close the sockets of the previous process.

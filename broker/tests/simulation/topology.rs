@@ -14,7 +14,7 @@ pub(crate) const BROKER_PORT: u16 = 10911;
 pub(crate) const GRPC_PORT: u16 = 8081;
 pub(crate) const NAME_SERVER_PORT: u16 = 9876;
 const CONTROLLER_PORT: u16 = 9878;
-const RAFT_PORT: u16 = 40911;
+pub(crate) const RAFT_PORT: u16 = 40911;
 
 pub(crate) const USER: &str = "application";
 pub(crate) const PASSWORD: &str = "secret-1";

@@ -23,6 +23,9 @@ use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+#[cfg(feature = "simulation")]
+use crate::simulation::scheduler::{current_process, is_simulated};
+
 /// The highest value to which the soft limit is raised. This is Linux's default maximum.
 const MAX_RAISED_LIMIT: u64 = 1 << 20;
 /// The soft limit on open files to try if raising it further fails. macOS may refuse a higher soft
@@ -51,8 +54,42 @@ const LIMIT_PER_GUARANTEED_CLIENT: usize = 32;
 /// The pause before retrying an operation that found no free descriptor.
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-static LONG_LIVED_FILES: AtomicUsize = AtomicUsize::new(0);
-static CLIENT_PERMITS: AtomicUsize = AtomicUsize::new(0);
+/// The descriptors of one process that count toward the part for clients.
+#[derive(Debug)]
+pub(crate) struct DescriptorUsage {
+    pub(crate) long_lived_files: AtomicUsize,
+    client_permits: AtomicUsize,
+}
+
+impl DescriptorUsage {
+    pub(crate) const fn new() -> Self {
+        Self {
+            long_lived_files: AtomicUsize::new(0),
+            client_permits: AtomicUsize::new(0),
+        }
+    }
+
+    /// The usage of the calling process, which may be a simulated one.
+    fn current() -> &'static Self {
+        static REAL_PROCESS: DescriptorUsage = DescriptorUsage::new();
+
+        #[cfg(feature = "simulation")]
+        if is_simulated() {
+            return current_process().descriptor_usage;
+        }
+        &REAL_PROCESS
+    }
+}
+
+/// The soft limit on open files of the calling process, which may be a simulated one. `None` means
+/// that there is no limit.
+fn soft_limit() -> Option<u64> {
+    #[cfg(feature = "simulation")]
+    if is_simulated() {
+        return *current_process().open_file_limit.lock();
+    }
+    getrlimit(Resource::Nofile).current
+}
 
 /// How a limit on open files is divided. All values are numbers of descriptors.
 #[derive(Clone, Copy, Debug)]
@@ -64,14 +101,7 @@ impl DescriptorBudget {
     /// Computes the budget from the current limit on open files. The limit is read on every call,
     /// because an administrator can change it while the process runs.
     fn current() -> Self {
-        // All simulated processes run inside one real process. Ignore the real limit on open files,
-        // so that a simulation behaves the same on every machine.
-        let soft_limit = if is_simulated() {
-            None
-        } else {
-            getrlimit(Resource::Nofile).current
-        };
-        let limit = soft_limit.unwrap_or(MAX_RAISED_LIMIT);
+        let limit = soft_limit().unwrap_or(MAX_RAISED_LIMIT);
         Self {
             limit: usize::try_from(limit).unwrap_or(usize::MAX),
         }
@@ -95,13 +125,6 @@ impl DescriptorBudget {
     fn overdraft(self) -> usize {
         (self.limit / LIMIT_PER_OVERDRAFT).min(MAX_OVERDRAFT)
     }
-}
-
-fn is_simulated() -> bool {
-    #[cfg(feature = "simulation")]
-    return crate::simulation::scheduler::is_simulated();
-    #[cfg(not(feature = "simulation"))]
-    false
 }
 
 /// Raises the soft limit on open files to the hard limit. If the system refuses that, the process
@@ -137,12 +160,13 @@ pub fn reserved_connections(requested: usize) -> usize {
 
 /// The number of descriptors that clients may use at present, on all ports together.
 pub fn client_limit() -> usize {
-    DescriptorBudget::current().clients(LONG_LIVED_FILES.load(Ordering::Relaxed))
+    let long_lived_files = &DescriptorUsage::current().long_lived_files;
+    DescriptorBudget::current().clients(long_lived_files.load(Ordering::Relaxed))
 }
 
 /// A permit to keep one socket open for a client. Dropping the value returns the permit.
 #[derive(Debug)]
-pub struct ClientPermit(());
+pub struct ClientPermit(&'static DescriptorUsage);
 
 impl ClientPermit {
     /// Returns `None` if clients have used up their share of the descriptors.
@@ -158,28 +182,36 @@ impl ClientPermit {
     }
 
     fn acquire_within(budget: DescriptorBudget, overdraft: usize) -> Option<Self> {
-        let limit = budget.clients(LONG_LIVED_FILES.load(Ordering::Relaxed)) + overdraft;
-        let add_one = |count| (count < limit || is_simulated()).then_some(count + 1);
-        let update = CLIENT_PERMITS.try_update(Ordering::Relaxed, Ordering::Relaxed, add_one);
-        update.ok().map(|_| Self(()))
+        let usage = DescriptorUsage::current();
+        let limit = budget.clients(usage.long_lived_files.load(Ordering::Relaxed)) + overdraft;
+
+        let add_one = |count| (count < limit).then_some(count + 1);
+        let update = usage
+            .client_permits
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, add_one);
+        update.ok().map(|_| Self(usage))
     }
 }
 
 impl Drop for ClientPermit {
     fn drop(&mut self) {
-        CLIENT_PERMITS.fetch_sub(1, Ordering::Relaxed);
+        self.0.client_permits.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 /// A file that the process keeps open for the file's whole lifetime. Each such file reduces the
 /// clients' share of descriptors by one.
 #[derive(Debug)]
-pub struct LongLivedFile(File);
+pub struct LongLivedFile {
+    file: File,
+    usage: &'static DescriptorUsage,
+}
 
 impl From<File> for LongLivedFile {
     fn from(file: File) -> Self {
-        LONG_LIVED_FILES.fetch_add(1, Ordering::Relaxed);
-        Self(file)
+        let usage = DescriptorUsage::current();
+        usage.long_lived_files.fetch_add(1, Ordering::Relaxed);
+        Self { file, usage }
     }
 }
 
@@ -188,13 +220,13 @@ impl Deref for LongLivedFile {
 
     #[inline]
     fn deref(&self) -> &File {
-        &self.0
+        &self.file
     }
 }
 
 impl Drop for LongLivedFile {
     fn drop(&mut self) {
-        LONG_LIVED_FILES.fetch_sub(1, Ordering::Relaxed);
+        self.usage.long_lived_files.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -208,6 +240,7 @@ impl Drop for LongLivedFile {
 /// [`io::ErrorKind::WouldBlock`] if the directory is already locked, or another error of
 /// `flock(2)`.
 pub fn try_lock_directory(directory: &File) -> io::Result<()> {
+    #[cfg(feature = "simulation")]
     if is_simulated() {
         return Ok(());
     }

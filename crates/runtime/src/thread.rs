@@ -43,6 +43,24 @@ impl JoinHandle {
     }
 }
 
+/// Identifies a running thread.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ThreadId {
+    native: std::thread::ThreadId,
+    /// Distinguishes simulated threads, which all run on one native thread.
+    #[cfg(feature = "simulation")]
+    coroutine: Option<usize>,
+}
+
+/// Returns the id of the calling thread.
+pub fn current_id() -> ThreadId {
+    ThreadId {
+        native: std::thread::current().id(),
+        #[cfg(feature = "simulation")]
+        coroutine: scheduler::current_id(),
+    }
+}
+
 /// Starts a thread with this name.
 ///
 /// # Errors

@@ -10,6 +10,10 @@ const MIB: i64 = 1 << 20;
 
 /// The smallest `maxMessageSize` that a broker draws.
 pub(super) const SMALLEST_BODY_LIMIT: usize = 32 << 10;
+/// The size of a log file. It is the same on all members, and a file holds the largest batch.
+pub(super) const LOG_FILE_BYTES: usize = 4 << 20;
+/// The hard limit on open files of each broker.
+pub(crate) const OPEN_FILE_LIMIT: u64 = 512;
 /// The value of both `transactionCheckInterval` and `transactionTimeOut`.
 pub(super) const CHECK_INTERVAL_MS: u64 = 500;
 
@@ -26,8 +30,7 @@ pub(crate) fn draw(seed: u64, id: ServerId, config: &mut BrokerConfig) {
     config.max_in_flight_bytes = rng.choice([MIB, 256 * MIB]).unwrap();
     config.max_transfer_bytes_on_message_in_memory = rng.choice([16 * KIB, 256 * KIB]).unwrap();
 
-    // All members must have the same file size, and a file must hold the largest batch.
-    config.mapped_file_size_commit_log = 4 * MIB;
+    config.mapped_file_size_commit_log = LOG_FILE_BYTES as i64;
     // This is the budget of a broker in the smallest container.
     config.memory_budget_bytes = 16 * MIB;
     config.transaction_check_interval = CHECK_INTERVAL_MS.cast_signed();

@@ -4,6 +4,7 @@
 //!
 //! These histories have their own seeds, so a new behavior does not change the general histories.
 
+mod crowd;
 mod frozen;
 mod largest;
 pub(crate) mod limits;
@@ -31,11 +32,12 @@ const POLL_INTERVAL_MS: u64 = 100;
 
 type Behavior = fn(&mut History, Stage, &mut Rng);
 
-const BEHAVIORS: [(&str, Behavior); 4] = [
+const BEHAVIORS: [(&str, Behavior); 5] = [
     ("oneway", oneway::run),
     ("largest", largest::run),
     ("frozen", frozen::run),
     ("send-back", send_back::run),
+    ("crowd", crowd::run),
 ];
 
 /// The brokers with which the clients of one behavior work. All of them are in broker group 0.

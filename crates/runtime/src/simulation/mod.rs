@@ -13,6 +13,7 @@ pub(crate) mod scheduler;
 pub(crate) mod sync;
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 
@@ -86,6 +87,12 @@ impl Process {
         *self.0.process.bandwidths.lock() = peers;
     }
 
+    /// Sets the process's hard limit on open files, like `ulimit -n`. At the limit, the process can
+    /// neither accept nor open connections, and [`require_free_descriptor`] fails.
+    pub fn limit_open_files(&self, limit: u64) {
+        *self.0.process.open_file_limit.lock() = Some(limit);
+    }
+
     /// Destination NAT: new connections of this process to `target` go to `replacement`.
     pub fn redirect(&self, target: SocketAddr, replacement: SocketAddr) {
         self.0.process.redirects.lock().insert(target, replacement);
@@ -96,4 +103,17 @@ impl Process {
     pub fn kill(&self) {
         self.0.process.kill();
     }
+}
+
+/// Checks that the caller may open a file. A simulated disk calls this function, because all
+/// simulated processes open their files in one real process.
+///
+/// # Errors
+///
+/// `EMFILE` if the caller is a simulated process that has reached its limit on open files.
+pub fn require_free_descriptor() -> io::Result<()> {
+    if scheduler::is_simulated() {
+        scheduler::current_process().require_free_descriptor()?;
+    }
+    Ok(())
 }

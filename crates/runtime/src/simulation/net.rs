@@ -6,6 +6,7 @@ use std::io::{self, ErrorKind, IoSlice};
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
@@ -56,6 +57,7 @@ impl SimulatedListener {
         let (accepted, backlog) = mpsc::unbounded_channel();
         let handshakes = tokio::spawn(async move {
             while let Ok((stream, peer)) = listener.accept().await {
+                process.backlog_len.fetch_add(1, Ordering::Relaxed);
                 let _ = accepted.send((SimulatedStream::open(&process, stream), peer));
             }
         });
@@ -71,8 +73,20 @@ impl SimulatedListener {
     }
 
     pub(crate) async fn accept(&self) -> io::Result<(SimulatedStream, SocketAddr)> {
-        let accepted = poll_fn(|cx| self.backlog.lock().poll_recv(cx)).await;
-        accepted.ok_or_else(|| ErrorKind::NotConnected.into())
+        poll_fn(|cx| {
+            // As in a real kernel, a connection that gets no descriptor stays in the backlog.
+            let mut backlog = self.backlog.lock();
+            if !backlog.is_empty() {
+                current_process().require_free_descriptor()?;
+            }
+
+            let connection = ready!(backlog.poll_recv(cx)).ok_or(ErrorKind::NotConnected)?;
+            current_process()
+                .backlog_len
+                .fetch_sub(1, Ordering::Relaxed);
+            Poll::Ready(Ok(connection))
+        })
+        .await
     }
 }
 
@@ -115,6 +129,7 @@ impl SimulatedStream {
 
     pub(crate) async fn connect(target: SocketAddr) -> io::Result<Self> {
         let process = current_process();
+        process.require_free_descriptor()?;
         if process.rejected_peers.lock().contains(&target.ip()) {
             return Err(ErrorKind::ConnectionRefused.into());
         }

@@ -1,11 +1,16 @@
 //! The state that a kernel keeps for a process.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::Waker;
 
 use parking_lot::Mutex;
+use rustix::io::Errno;
+
+use crate::descriptors::DescriptorUsage;
 
 /// A socket that is closed when its process is killed.
 pub(crate) trait ProcessSocket: Send + Sync {
@@ -33,6 +38,12 @@ pub(crate) struct ProcessState {
     /// The bandwidth limit for each peer, in bytes per millisecond.
     pub(super) bandwidths: Mutex<BTreeMap<IpAddr, usize>>,
     pub(super) redirects: Mutex<BTreeMap<SocketAddr, SocketAddr>>,
+    pub(crate) open_file_limit: Mutex<Option<u64>>,
+    /// This value is leaked, like the memory of a killed process.
+    pub(crate) descriptor_usage: &'static DescriptorUsage,
+    /// The number of connections that the host has established, but the process has not accepted.
+    /// They have no descriptor yet.
+    pub(super) backlog_len: AtomicUsize,
     state: Mutex<RunState>,
     descriptors: Mutex<Vec<Weak<dyn ProcessSocket>>>,
 }
@@ -45,6 +56,9 @@ impl ProcessState {
             rejected_peers: Mutex::default(),
             bandwidths: Mutex::default(),
             redirects: Mutex::default(),
+            open_file_limit: Mutex::default(),
+            descriptor_usage: Box::leak(Box::new(DescriptorUsage::new())),
+            backlog_len: AtomicUsize::new(0),
             state: Mutex::new(RunState::Running),
             descriptors: Mutex::default(),
         }
@@ -67,6 +81,28 @@ impl ProcessState {
         descriptors.retain(|open| open.strong_count() > 0);
         descriptors.push(Arc::downgrade(&descriptor) as _);
         descriptor
+    }
+
+    /// Fails with `EMFILE` if the process has reached its limit on open files. Its sockets and its
+    /// long-lived files count toward that limit.
+    pub(super) fn require_free_descriptor(&self) -> io::Result<()> {
+        let Some(limit) = *self.open_file_limit.lock() else {
+            return Ok(());
+        };
+
+        let descriptors = self.descriptors.lock();
+        let sockets = descriptors.iter().filter(|open| open.strong_count() > 0);
+        let backlog_len = self.backlog_len.load(Ordering::Relaxed);
+        let file_count = self
+            .descriptor_usage
+            .long_lived_files
+            .load(Ordering::Relaxed);
+        let open_count = sockets.count().saturating_sub(backlog_len) + file_count;
+
+        if open_count as u64 >= limit {
+            return Err(Errno::MFILE.into());
+        }
+        Ok(())
     }
 
     pub(super) fn pause(&self) {

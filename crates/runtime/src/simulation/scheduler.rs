@@ -55,12 +55,12 @@ fn expect_current() -> Rc<TaskContext> {
     current().expect("only a simulated process may use its handles")
 }
 
-pub(super) fn current_process() -> Arc<ProcessState> {
+pub(crate) fn current_process() -> Arc<ProcessState> {
     Arc::clone(&expect_current().executor.borrow().process)
 }
 
 /// Returns the id of the current task or thread. It is unique among the live tasks and threads.
-pub(super) fn current_id() -> Option<usize> {
+pub(crate) fn current_id() -> Option<usize> {
     current().map(|task| Rc::as_ptr(&task).addr())
 }
 
