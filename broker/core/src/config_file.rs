@@ -132,7 +132,7 @@ pub fn write(disk: &dyn Disk, path: &Path, text: &str) -> io::Result<()> {
     disk.create_dir_all(directory)?;
 
     let backup = backup_path(path);
-    if path.exists() {
+    if disk.exists(path)? {
         // Link or copy the old file to the backup instead of renaming it, so that `path` exists
         // with complete content at all times.
         match disk.remove_file(&backup) {

@@ -13,7 +13,7 @@ pub(crate) mod lmq_dispatch;
 pub(crate) mod queue_table;
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
-use std::fs::{self, File, OpenOptions};
+use std::fs::{File, OpenOptions};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, AtomicUsize, Ordering};
@@ -145,15 +145,15 @@ impl ConsumeQueueStore {
 
         // List the queues, and sample the lengths of their first few files.
         let mut file_size_samples = FileSizeSamples::default();
-        for (topic, topic_dir) in list_subdirectories(&root)? {
+        for (topic, topic_dir) in list_subdirectories(&*disk, &root)? {
             let mut queues = BTreeMap::new();
-            for (dir_name, dir) in list_subdirectories(&topic_dir)? {
+            for (dir_name, dir) in list_subdirectories(&*disk, &topic_dir)? {
                 let Ok(queue_id) = dir_name.parse::<i32>() else {
                     continue;
                 };
 
                 if file_size_samples.count < SIZE_SAMPLES {
-                    file_size_samples.add_files_in(&dir)?;
+                    file_size_samples.add_files_in(&*disk, &dir)?;
                 }
                 queues.insert(queue_id, Arc::default());
             }
@@ -795,10 +795,11 @@ struct FileSizeSamples {
 }
 
 impl FileSizeSamples {
-    fn add_files_in(&mut self, dir: &Path) -> Result<(), StoreError> {
-        for base in numbered_files(dir).map_err(|e| StoreError::io("list", dir, e))? {
+    fn add_files_in(&mut self, disk: &dyn Disk, dir: &Path) -> Result<(), StoreError> {
+        for base in numbered_files(disk, dir).map_err(|e| StoreError::io("list", dir, e))? {
             let path = dir.join(file_name(base));
-            let length = fs::metadata(&path)
+            let length = disk
+                .metadata(&path)
                 .map_err(|e| StoreError::io("look at", path, e))?
                 .len();
             self.count += 1;
@@ -815,14 +816,16 @@ impl FileSizeSamples {
 }
 
 /// Returns the name and path of each subdirectory that can belong to a topic or a queue.
-fn list_subdirectories(dir: &Path) -> Result<Vec<(String, PathBuf)>, StoreError> {
+fn list_subdirectories(disk: &dyn Disk, dir: &Path) -> Result<Vec<(String, PathBuf)>, StoreError> {
     // Directories with these names are created by the file system or by a desktop environment. No
     // topic can have such a name.
     let is_foreign = |name: &str| name.starts_with('.') || name == "lost+found";
 
     let mut subdirectories = Vec::new();
-    for entry in fs::read_dir(dir).map_err(|e| StoreError::io("list", dir, e))? {
-        let entry = entry.map_err(|e| StoreError::io("list", dir, e))?;
+    for entry in disk
+        .read_dir(dir)
+        .map_err(|e| StoreError::io("list", dir, e))?
+    {
         let is_dir = entry
             .file_type()
             .map_err(|e| StoreError::io("list", dir, e))?

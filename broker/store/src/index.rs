@@ -16,7 +16,7 @@
 //! yet. Such slots are repaired when the file is opened. Queries also search the entries that are
 //! not written yet, so a query finds every visible record.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -214,10 +214,9 @@ impl IndexFile {
     ) -> Result<Option<Self>, StoreError> {
         let file = open_existing(&**disk, &path).map_err(|e| StoreError::io("open", &path, e))?;
 
-        let length = file
-            .metadata()
-            .map_err(|e| StoreError::io("look at", &path, e))?
-            .len();
+        let length = disk
+            .file_len(&file)
+            .map_err(|e| StoreError::io("look at", &path, e))?;
         if length != layout.len() {
             tracing::warn!(path = %path.display(), length, expected = layout.len(), "ignoring an index file whose size does not match the configuration");
             return Ok(None);
@@ -1164,10 +1163,11 @@ fn open_index_files(
     disk: &Arc<dyn Disk>,
 ) -> Result<Vec<IndexFile>, StoreError> {
     let mut names = Vec::new();
-    for entry in fs::read_dir(dir).map_err(|e| StoreError::io("list", dir, e))? {
-        let file_name = entry
-            .map_err(|e| StoreError::io("list", dir, e))?
-            .file_name();
+    for entry in disk
+        .read_dir(dir)
+        .map_err(|e| StoreError::io("list", dir, e))?
+    {
+        let file_name = entry.file_name();
         if let Some(name) = file_name
             .to_str()
             .filter(|n| n.len() == 17 && n.bytes().all(|b| b.is_ascii_digit()))

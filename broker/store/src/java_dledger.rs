@@ -20,7 +20,7 @@ use crate::commit_log::frame::{FRAME_HEADER, RaftEntryId, RaftFrameHeader, write
 use crate::commit_log::record::{self, END_FILE_MIN_BLANK, i32_at, i64_at};
 use crate::commit_log::segment::{file_name, numbered_files};
 use crate::error::StoreError;
-use crate::fs::disk::{Disk, read_full_at, write_all_at};
+use crate::fs::disk::{Disk, RealDisk, read_full_at, write_all_at};
 use crate::fs::platform::has_data_from;
 use crate::fs::private_dir::ensure_private_dir;
 use crate::log_files::RESTORED;
@@ -651,7 +651,7 @@ fn copy_file(from: &Path, to: PathBuf, disk: &dyn Disk) -> Result<(), StoreError
 fn list_log(dirs: &[impl AsRef<Path>]) -> Result<Vec<(u64, PathBuf)>, StoreError> {
     let mut files = BTreeMap::new();
     for dir in dirs.iter().map(AsRef::as_ref) {
-        for base in numbered_files(dir).map_err(|e| StoreError::io("list", dir, e))? {
+        for base in numbered_files(&RealDisk, dir).map_err(|e| StoreError::io("list", dir, e))? {
             files.insert(base, dir.join(file_name(base)));
         }
     }

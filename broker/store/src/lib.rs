@@ -58,8 +58,8 @@ pub use consume_queue::light::LightQueueOffsetSummary;
 pub use consume_queue::{ConsumeQueue, ConsumeQueueLoadListener};
 pub use error::{LogStall, NotWritableReason, PutError, ReadError, StoreError, error_chain};
 pub use fs::disk::{
-    DirectoryUpdate, Disk, DiskUsage, RealDisk, create_empty, open_existing, open_or_create,
-    write_all_at,
+    DirectoryUpdate, Disk, DiskUsage, FallocateMode, RealDisk, create_empty, open_existing,
+    open_or_create, write_all_at,
 };
 pub use fs::platform::memory_bytes;
 pub use fs::private_dir::ensure_private_dir;

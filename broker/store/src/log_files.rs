@@ -134,7 +134,9 @@ impl ReadOnlyCommitLog {
         // List the files. Each file is named after its *base*, which is its start position in the
         // log.
         let mut bases_and_lengths = Vec::new();
-        for base in numbered_files(&self.dir).map_err(|e| StoreError::io("list", &self.dir, e))? {
+        for base in numbered_files(&RealDisk, &self.dir)
+            .map_err(|e| StoreError::io("list", &self.dir, e))?
+        {
             let path = self.dir.join(file_name(base));
             match fs::metadata(&path) {
                 Ok(metadata) => bases_and_lengths.push((base, metadata.len())),
@@ -259,7 +261,8 @@ impl ReadOnlyCommitLog {
     ///
     /// If the files of the log cannot be listed or read.
     pub fn min_phy_offset(&self) -> Result<u64, StoreError> {
-        let bases = numbered_files(&self.dir).map_err(|e| StoreError::io("list", &self.dir, e))?;
+        let bases = numbered_files(&RealDisk, &self.dir)
+            .map_err(|e| StoreError::io("list", &self.dir, e))?;
 
         // `start..end` is the latest run of consecutive files that have records.
         let mut start = 0;
@@ -287,7 +290,8 @@ impl ReadOnlyCommitLog {
     ///
     /// If the files of the log cannot be listed or read.
     pub fn last_record(&self) -> Result<Option<(u64, Vec<u8>)>, StoreError> {
-        let bases = numbered_files(&self.dir).map_err(|e| StoreError::io("list", &self.dir, e))?;
+        let bases = numbered_files(&RealDisk, &self.dir)
+            .map_err(|e| StoreError::io("list", &self.dir, e))?;
         // The last files may have been created in advance and be empty, so go back until a file has
         // a record.
         for base in bases.into_iter().rev() {

@@ -154,7 +154,7 @@ use crate::error::{
     LogStall, NotWritableReason, PutError, ReadError, ReadErrorLogger, StoreError, error_chain,
 };
 use crate::fs::disk::{Disk, RealDisk};
-use crate::fs::monitored_disk::MonitoredDisk;
+use crate::fs::monitored_disk::{MonitoredDisk, RetriedErrors};
 use crate::index::IndexService;
 use crate::put::{
     AppendPriority, AppendResult, AppendedRecord, DispatchedMessage, PutMessage, TagsCode,
@@ -1398,6 +1398,7 @@ impl MessageStore {
 
     fn stop_threads(&self) {
         self.signals.stop.store(true, Ordering::Release);
+        self.monitored_disk.stop_retrying();
         for signal in [
             &self.signals.write,
             &self.signals.flush,

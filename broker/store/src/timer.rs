@@ -20,7 +20,6 @@ mod tests;
 mod upstream;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::fs;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -317,7 +316,7 @@ impl TimerIndex {
         };
 
         let mut newest_of_all_files = None;
-        for file_number in numbered_files(&index.dir)? {
+        for file_number in numbered_files(&*index.disk, &index.dir)? {
             // Each file covers one period of due times, and is named after the start of that
             // period. Ignore a file whose number is not the start of a period.
             let period_start = i64::try_from(file_number).unwrap_or(i64::MAX);
@@ -329,9 +328,10 @@ impl TimerIndex {
                 continue;
             }
 
+            let file_len = index.disk.metadata(&index.path(period_start))?.len();
             let mut period_file = TimerIndexPeriodFile {
                 // An incomplete entry at the end is not counted, and will be overwritten.
-                entry_count: fs::metadata(index.path(period_start))?.len() / ENTRY_BYTES as u64,
+                entry_count: file_len / ENTRY_BYTES as u64,
                 // The previous user of the file may have left entries in the page cache.
                 needs_fsync: true,
                 ..TimerIndexPeriodFile::default()

@@ -29,6 +29,8 @@ const MIN_FAULT_MS: u64 = 6_500;
 const PROVOKE_MS: u64 = 3_000;
 /// The time within which the broker must call the faulty operation. Queues are synced every 10 s.
 const FIRST_CALL_LIMIT_MS: u64 = 25_000;
+/// After this time, the queues are synced, so that a restart does not read them.
+const QUEUE_SYNC_MS: u64 = 12_000;
 /// A master with a fixed role that has acknowledged nothing for this long must refuse send
 /// requests.
 const REFUSAL_LIMIT_MS: u64 = 6_500;
@@ -74,7 +76,7 @@ const SETUPS: [(Mode, Victim, Flush); 12] = [
     (Mode::FixedAsync, Victim::Master, Flush::Async),
 ];
 
-/// Each run of ten seeds covers all operations in one setup.
+/// Consecutive seeds cover all operations in one setup, and then continue with the next setup.
 #[test]
 fn every_history_with_a_faulty_disk_keeps_its_promises() {
     let operation_count = DiskOperation::ALL.len() as u64;
@@ -184,11 +186,33 @@ fn run(seed: u64) {
 
     let mut history = History::start(setup.topology(), seed);
     prepare(&mut history, operation);
-    for fault in DiskFault::ALL {
-        let is_invisible = operation == DiskOperation::DropPageCache && is_error(fault);
-        if !is_invisible {
+    for (unused_queue_id, fault) in (0..).zip(DiskFault::ALL) {
+        if operation == DiskOperation::ReadDir {
+            // A broker lists the files of a queue only once, soon after it has started.
+            restart_members(&mut history);
+        }
+
+        // Nothing that was acknowledged may be lost, whatever the disk fault.
+        history.cluster.ledger.lock().expectations = Expectations::default();
+
+        let first_master = history.cluster.master(0).unwrap();
+        let victim = match setup.victim {
+            Victim::Master => first_master.1,
+            Victim::Slave => ServerId::Broker(0, u8::from(first_master.1.ordinal() == 0)),
+        };
+        let mut episode = DiskEpisode {
+            history: &mut history,
+            setup,
+            operation,
+            fault,
+            victim,
+            first_master,
+            unused_queue_id,
+        };
+
+        if episode.has_effect() {
             tracing::info!("{setup:?}: {operation:?} has the fault {fault:?}");
-            DiskEpisode::begin(&mut history, setup, operation, fault).run();
+            episode.run();
         }
     }
 }
@@ -224,7 +248,7 @@ fn prepare(history: &mut History, operation: DiskOperation) {
         DiskOperation::ReadAt | DiskOperation::DropPageCache => {
             // After a restart, the existing messages are only on disk.
             history.await_sends(RECOVERY_LIMIT_MS);
-            history.run_episode(&Episode(members.iter().copied().map(Fault::Kill).collect()));
+            restart_members(history);
             for id in members {
                 history.cluster.with_broker(id, |broker| {
                     broker
@@ -233,32 +257,56 @@ fn prepare(history: &mut History, operation: DiskOperation) {
                 });
             }
         }
-        DiskOperation::SyncFileSystem => {
-            let admin = history.workload.clients.admin.clone();
-            let address = history.cluster.address(history.master(0));
-            let queue_count = WIDE_TOPIC_QUEUES.to_string();
-            let create = request(
-                request_code::UPDATE_AND_CREATE_TOPIC,
-                &[("topic", WIDE_TOPIC)],
-            )
-            .with_ext("readQueueNums", &queue_count)
-            .with_ext("writeQueueNums", &queue_count)
-            .with_ext("perm", "6");
-            history
-                .cluster
-                .block_on(async move { admin.call(&address, create).await.unwrap() });
+        DiskOperation::SyncFileSystem | DiskOperation::FileLen => create_wide_topic(history),
+        DiskOperation::ReadDir => {
+            create_wide_topic(history);
+            write_to_queues(history, history.master(0), 0..WIDE_TOPIC_QUEUES);
+            history.idle(QUEUE_SYNC_MS);
         }
         DiskOperation::Open
         | DiskOperation::WriteAt
         | DiskOperation::SyncData
         | DiskOperation::SyncAll
         | DiskOperation::SetLen
+        | DiskOperation::Fallocate
+        | DiskOperation::Metadata
         | DiskOperation::UpdateDirectory
         | DiskOperation::Usage => {}
     }
+}
 
-    // Nothing that was acknowledged may be lost, whatever the disk fault.
-    history.cluster.ledger.lock().expectations = Expectations::default();
+fn restart_members(history: &mut History) {
+    let members = history.cluster.topology.members(0);
+    history.run_episode(&Episode(members.into_iter().map(Fault::Kill).collect()));
+}
+
+fn create_wide_topic(history: &mut History) {
+    let admin = history.workload.clients.admin.clone();
+    let address = history.cluster.address(history.master(0));
+    let queue_count = WIDE_TOPIC_QUEUES.to_string();
+    let fields = [
+        ("topic", WIDE_TOPIC),
+        ("readQueueNums", &queue_count),
+        ("writeQueueNums", &queue_count),
+        ("perm", "6"),
+    ];
+    let create = request(request_code::UPDATE_AND_CREATE_TOPIC, &fields);
+    history
+        .cluster
+        .block_on(async move { admin.call(&address, create).await.unwrap() });
+}
+
+/// Starts to send one message to each of these queues of the wide topic.
+fn write_to_queues(history: &History, master: ServerId, queue_ids: impl IntoIterator<Item = i32>) {
+    let cluster = &history.cluster;
+    for queue_id in queue_ids {
+        let admin = history.workload.clients.admin.clone();
+        let address = cluster.address(master);
+        let send = send_request(WIDE_TOPIC, queue_id, WIDE_TOPIC_QUEUES, "", b"x");
+        cluster
+            .clients
+            .spawn(async move { admin.call(&address, send).await });
+    }
 }
 
 /// One fault of one operation, from its beginning until the audit.
@@ -270,36 +318,34 @@ struct DiskEpisode<'a> {
     victim: ServerId,
     /// The term and id of the master before the fault.
     first_master: (u64, ServerId),
+    /// A queue of the wide topic that no earlier episode has used.
+    unused_queue_id: i32,
 }
 
-impl<'a> DiskEpisode<'a> {
-    fn begin(
-        history: &'a mut History,
-        setup: Setup,
-        operation: DiskOperation,
-        fault: DiskFault,
-    ) -> Self {
-        let first_master @ (_, master) = history.cluster.master(0).unwrap();
-        let victim = match setup.victim {
-            Victim::Master => master,
-            Victim::Slave => ServerId::Broker(0, u8::from(master.ordinal() == 0)),
-        };
-        history.cluster.servers[&victim]
-            .volume
-            .disk
-            .faults
-            .begin(operation, fault);
-        Self {
-            history,
-            setup,
-            operation,
-            fault,
-            victim,
-            first_master,
+impl DiskEpisode<'_> {
+    /// Whether the victim can notice the fault.
+    fn has_effect(&mut self) -> bool {
+        match self.operation {
+            DiskOperation::DropPageCache => !is_error(self.fault),
+            // With `SYNC_FLUSH`, the store reserves space by writing zeros.
+            DiskOperation::Fallocate => self.setup.flush == Flush::Async,
+            // A member that has truncated its log has listed the files of all queues.
+            DiskOperation::ReadDir if self.setup.mode.elects_master() => {
+                let queue_id = self.unused_queue_id;
+                self.history
+                    .cluster
+                    .with_broker(self.victim, move |broker| {
+                        broker.state.store.is_queue_cold(WIDE_TOPIC, queue_id)
+                    })
+            }
+            _ => true,
         }
     }
 
     fn run(mut self) {
+        let disk = &self.history.cluster.servers[&self.victim].volume.disk;
+        disk.faults.begin(self.operation, self.fault);
+
         self.await_first_call();
         self.check_availability();
         self.check_master();
@@ -331,7 +377,7 @@ impl<'a> DiskEpisode<'a> {
             if self.operation == DiskOperation::SyncFileSystem {
                 // Write repeatedly, because a sync may occur when only some queues have a message.
                 if waited_ms.is_multiple_of(PROVOKE_MS) {
-                    self.write_to_all_queues();
+                    write_to_queues(self.history, self.first_master.1, 0..WIDE_TOPIC_QUEUES);
                 }
                 self.history.idle(PROBE_INTERVAL_MS);
             } else {
@@ -341,25 +387,13 @@ impl<'a> DiskEpisode<'a> {
         }
     }
 
-    fn write_to_all_queues(&self) {
-        let cluster = &self.history.cluster;
-        for queue_id in 0..WIDE_TOPIC_QUEUES {
-            let admin = self.history.workload.clients.admin.clone();
-            let address = cluster.address(self.first_master.1);
-            let send = send_request(WIDE_TOPIC, queue_id, WIDE_TOPIC_QUEUES, "", b"x");
-            cluster
-                .clients
-                .spawn(async move { admin.call(&address, send).await });
-        }
-    }
-
     /// Starts requests that need the faulty operation, if the usual workload rarely does.
     fn provoke(&self) {
         let process = &self.history.cluster.clients;
         let clients = &self.history.workload.clients;
         match self.operation {
             // Fill the log's files, so that the log needs a new one.
-            DiskOperation::Open | DiskOperation::SetLen => {
+            DiskOperation::Open | DiskOperation::SetLen | DiskOperation::Fallocate => {
                 for _ in 0..6 {
                     let clients = Arc::clone(clients);
                     let master = self.target(self.first_master.1);
@@ -375,9 +409,13 @@ impl<'a> DiskEpisode<'a> {
                 let address = self.target(self.victim).address;
                 process.spawn(async move { admin.pull(&address, TOPIC, 1, 0, 1).await });
             }
+            DiskOperation::FileLen | DiskOperation::ReadDir => {
+                write_to_queues(self.history, self.first_master.1, [self.unused_queue_id]);
+            }
             DiskOperation::WriteAt
             | DiskOperation::SyncData
             | DiskOperation::SyncAll
+            | DiskOperation::Metadata
             | DiskOperation::UpdateDirectory
             | DiskOperation::SyncFileSystem
             | DiskOperation::Usage => {}

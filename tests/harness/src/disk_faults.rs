@@ -21,6 +21,10 @@ pub enum DiskOperation {
     SyncData,
     SyncAll,
     SetLen,
+    Fallocate,
+    FileLen,
+    Metadata,
+    ReadDir,
     UpdateDirectory,
     DropPageCache,
     SyncFileSystem,
@@ -28,13 +32,17 @@ pub enum DiskOperation {
 }
 
 impl DiskOperation {
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 14] = [
         Self::Open,
         Self::ReadAt,
         Self::WriteAt,
         Self::SyncData,
         Self::SyncAll,
         Self::SetLen,
+        Self::Fallocate,
+        Self::FileLen,
+        Self::Metadata,
+        Self::ReadDir,
         Self::UpdateDirectory,
         Self::DropPageCache,
         Self::SyncFileSystem,

@@ -2,7 +2,7 @@
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, DirEntry, File, Metadata, OpenOptions};
 use std::io::{self, IoSlice};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 
 use fastrand::Rng;
 use parking_lot::Mutex;
-use store::{DirectoryUpdate, Disk, DiskUsage, RealDisk};
+use store::{DirectoryUpdate, Disk, DiskUsage, FallocateMode, RealDisk};
 
 use crate::disk_faults::{DiskFaultInjector, DiskOperation};
 
@@ -49,6 +49,8 @@ struct UnsyncedFile {
 impl Disk for SimulatedDisk {
     fn open(&self, path: &Path, options: &OpenOptions) -> io::Result<File> {
         self.faults.inject(DiskOperation::Open)?;
+        #[cfg(feature = "simulation")]
+        runtime::simulation::require_free_descriptor()?;
         let file = RealDisk.open(path, options)?;
 
         // A new file may have the inode number of a deleted one.
@@ -127,6 +129,28 @@ impl Disk for SimulatedDisk {
     fn set_len(&self, file: &File, len: u64) -> io::Result<()> {
         self.faults.inject(DiskOperation::SetLen)?;
         RealDisk.set_len(file, len)
+    }
+
+    fn fallocate(&self, file: &File, mode: FallocateMode, at: u64, len: u64) -> io::Result<()> {
+        self.faults.inject(DiskOperation::Fallocate)?;
+        RealDisk.fallocate(file, mode, at, len)
+    }
+
+    fn file_len(&self, file: &File) -> io::Result<u64> {
+        self.faults.inject(DiskOperation::FileLen)?;
+        RealDisk.file_len(file)
+    }
+
+    fn metadata(&self, path: &Path) -> io::Result<Metadata> {
+        self.faults.inject(DiskOperation::Metadata)?;
+        RealDisk.metadata(path)
+    }
+
+    fn read_dir(&self, path: &Path) -> io::Result<Vec<DirEntry>> {
+        self.faults.inject(DiskOperation::ReadDir)?;
+        #[cfg(feature = "simulation")]
+        runtime::simulation::require_free_descriptor()?;
+        RealDisk.read_dir(path)
     }
 
     fn update_directory(&self, update: DirectoryUpdate<'_>) -> io::Result<()> {

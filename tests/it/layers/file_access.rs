@@ -1,6 +1,5 @@
 //! Finds file operations of the broker that bypass `store::Disk`. The simulations cannot make such
-//! an operation slow, hang or fail. Listing a directory and reading a file's metadata are allowed
-//! everywhere.
+//! an operation slow, hang or fail.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -22,15 +21,18 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     // Optional operations, whose failure the broker ignores or only logs.
     (
         "store/src/fs/platform.rs",
-        "drop_page_cache has_data_from punch_hole reserve set_read_ahead sync_file_system",
+        "drop_page_cache fallocate has_data_from set_read_ahead sync_file_system",
     ),
     ("store/src/store/retention.rs", "move_file_times"),
     // Files outside the store.
-    ("core/src/access/plain.rs", "edit read_file"),
+    (
+        "core/src/access/plain.rs",
+        "collect_yaml_files edit read_file",
+    ),
     ("core/src/node/mod.rs", "write_config"),
     ("src/cli.rs", "key_source load"),
     ("src/http/metrics.rs", "optional_row"),
-    ("src/proxy_config.rs", "read_keys"),
+    ("src/proxy_config.rs", "load read_keys"),
     // Tools that work on the store of a stopped broker, or in another process.
     ("store/src/commit_log/frame.rs", "write_compacted_mark"),
     ("store/src/java_dledger.rs", "*"),
@@ -39,20 +41,28 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     ("store/src/timer/upstream.rs", "*"),
     // Other code that runs at startup.
     ("core/src/config_file.rs", "is_foreign read_one"),
-    ("src/replication/ha/catch_up.rs", "is_volume_lost"),
-    ("src/replication/ha/failover/files.rs", "read"),
-    ("src/replication/ha/missing_log.rs", "require_log_copy"),
+    ("core/src/metadata/offset/mod.rs", "load_newer_file"),
+    ("src/replication/dledger/service.rs", "prepare"),
     (
-        "store/src/commit_log/segment.rs",
-        "list_files placeholder_segment",
+        "src/replication/ha/catch_up.rs",
+        "is_volume_lost may_have_lost",
     ),
+    ("src/replication/ha/failover/files.rs", "read"),
+    (
+        "src/replication/ha/missing_log.rs",
+        "is_copy_required require_log_copy",
+    ),
+    ("store/src/commit_log/segment.rs", "placeholder_segment"),
     ("store/src/consume_queue/queue_table.rs", "read"),
     ("store/src/fs/private_dir.rs", "ensure_private_dir"),
     ("store/src/fs/slot_file.rs", "read"),
     ("store/src/recovery/checkpoint.rs", "boot_id read"),
     ("store/src/recovery/flush_mark.rs", "read"),
-    ("store/src/recovery/format_check.rs", "begins_java_entry"),
-    ("store/src/recovery/identity.rs", "is_blank_at"),
+    ("store/src/recovery/format_check.rs", "*"),
+    (
+        "store/src/recovery/identity.rs",
+        "has_log_lost_content has_queue_files is_blank_at",
+    ),
     (
         "store/src/store.rs",
         "began_in_this_boot create_abort_file lock lock_log_dir open",
@@ -60,14 +70,17 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     ("store/src/store/open.rs", "lock_and_check"),
 ];
 
-/// Methods of `File`, and of its extension traits, for which the `Disk` has a replacement.
+/// Methods of `File`, its extension traits and `Path`, for which the `Disk` has a replacement.
 const FILE_METHODS: &[&str] = &[
+    "exists",
+    "metadata",
     "read_at",
     "read_exact_at",
     "set_len",
     "set_modified",
     "sync_all",
     "sync_data",
+    "try_exists",
     "write_all_at",
     "write_at",
 ];
@@ -117,9 +130,9 @@ fn is_bypass(before: &[TokenTree], name: &str, after: &[TokenTree]) -> bool {
     if let Some([member, rest @ ..]) = strip_path_separator(after) {
         let member = member.to_string();
         return match name {
-            "fs" => is_call(rest) && !["metadata", "read_dir"].contains(&&*member),
+            "fs" => is_call(rest),
             "File" | "FileExt" | "DirBuilder" | "tempfile" => true,
-            "platform" => ["drop_page_cache", "sync_file_system"].contains(&&*member),
+            "platform" => ["drop_page_cache", "fallocate", "sync_file_system"].contains(&&*member),
             _ => false,
         };
     }
@@ -186,11 +199,14 @@ fn direct_file_operations_are_found() {
         fn replaces() { replace_file(&RealDisk, path, bytes); }
         fn uses_the_disk() { self.disk.sync_data(&file); crate::fs::disk::open_existing(disk, path); }
         fn lists() { fs::read_dir(path); }
+        fn looks() { path.exists(); }
         #[cfg(test)]
         fn tests() { fs::remove_file(path); }";
     let functions = bypassing_functions(&example_crate(&[("lib.rs", code)])[0]);
     assert_eq!(
         Vec::from_iter(functions),
-        ["creates", "opens", "replaces", "syncs", "writes"]
+        [
+            "creates", "lists", "looks", "opens", "replaces", "syncs", "writes"
+        ]
     );
 }

@@ -93,14 +93,17 @@ impl RaftCommitLog {
         self
     }
 
-    /// Removes the entry at `index` and all later entries from the store. A truncation that fails
-    /// halfway makes the store fail, and is not repeated.
-    fn truncate_store(&self, index: u64) -> Result<(), StoreError> {
+    /// Runs `truncate` on the store, and repeats it after a temporary error. See
+    /// [`Self::retry_while`].
+    fn truncate_store(
+        &self,
+        truncate: impl Fn(&MessageStore) -> Result<(), StoreError>,
+    ) -> io::Result<()> {
         let mut log_throttle = LogThrottle::default();
-        while let Err(store_error) = self.store.truncate_from(index) {
+        while let Err(store_error) = truncate(&self.store) {
             let is_temporary = store_error.is_retryable() && self.store.poisoned().is_none();
             if !is_temporary || !(self.should_retry)() {
-                return Err(store_error);
+                return Err(io_error(store_error));
             }
 
             let error = store::error_chain(&store_error);
@@ -319,7 +322,7 @@ impl RaftEntryLog for RaftCommitLog {
 
     fn truncate_from(&mut self, index: u64) -> io::Result<()> {
         self.store.close_gate();
-        self.truncate_store(index).map_err(io_error)?;
+        self.truncate_store(|store| store.truncate_from(index))?;
         self.last_index = self.last_index.min(index.saturating_sub(1));
 
         while self
@@ -337,7 +340,7 @@ impl RaftEntryLog for RaftCommitLog {
             index: base.index,
             term: base.term,
         };
-        retry_on_shortage(|| self.store.start_after(entry, base.phy_offset)).map_err(io_error)?;
+        self.truncate_store(|store| store.start_after(entry, base.phy_offset))?;
         self.last_index = base.index;
         self.unpersisted_ends_by_index.clear();
         Ok(())

@@ -267,7 +267,8 @@ pub fn prepare(
     store::ensure_private_dir(&directory)?;
 
     let raft_state = RaftStateFile::load(&directory)?;
-    let is_restored_backup = raft_state.is_none() && directory.join(store::RESTORED).exists();
+    let is_restored_backup =
+        raft_state.is_none() && directory.join(store::RESTORED).try_exists()?;
 
     Ok(DLedgerStartupState {
         directory,

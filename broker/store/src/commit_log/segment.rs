@@ -58,16 +58,15 @@ pub(crate) fn file_name(base: u64) -> String {
 
 /// Returns the sorted start positions of the files in `dir` whose name is a 20-digit position.
 /// Other files and directories are ignored.
-pub(crate) fn numbered_files(dir: &Path) -> io::Result<Vec<u64>> {
+pub(crate) fn numbered_files(disk: &dyn Disk, dir: &Path) -> io::Result<Vec<u64>> {
     let mut bases = Vec::new();
-    let entries = match fs::read_dir(dir) {
+    let entries = match disk.read_dir(dir) {
         Ok(entries) => entries,
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(bases),
         Err(e) => return Err(e),
     };
 
     for entry in entries {
-        let entry = entry?;
         let name = entry.file_name();
         let base = name
             .to_str()
@@ -135,7 +134,7 @@ impl CommitLogSegments {
     ) -> Result<Self, StoreError> {
         disk.create_dir_all(&dir)
             .map_err(|e| StoreError::io("create", &dir, e))?;
-        let mut files = list_files(&dir)?;
+        let mut files = list_files(&*disk, &dir)?;
 
         let size = match files[..] {
             // A log's only file normally shows the segment size. But if that file is too short and
@@ -217,7 +216,7 @@ impl CommitLogSegments {
     pub(crate) fn check_complete(&self, is_member: bool) -> Result<(), StoreError> {
         for segment in self.all() {
             let io = |e| StoreError::io("extend", &segment.path, e);
-            let length = segment.file.metadata().map_err(io)?.len();
+            let length = self.disk.file_len(&segment.file).map_err(io)?;
             let problem = if segment.is_missing {
                 "is missing"
             } else if length < segment.size {
@@ -520,11 +519,12 @@ impl CommitLogSegments {
 
 /// Returns the start position and length of each file of the log, in order. Deletes empty files at
 /// the end.
-fn list_files(dir: &Path) -> Result<Vec<(u64, u64)>, StoreError> {
+fn list_files(disk: &dyn Disk, dir: &Path) -> Result<Vec<(u64, u64)>, StoreError> {
     let mut files = Vec::new();
-    for base in numbered_files(dir).map_err(|e| StoreError::io("list", dir, e))? {
+    for base in numbered_files(disk, dir).map_err(|e| StoreError::io("list", dir, e))? {
         let path = dir.join(file_name(base));
-        let length = fs::metadata(&path)
+        let length = disk
+            .metadata(&path)
             .map_err(|e| StoreError::io("look at", path, e))?
             .len();
         files.push((base, length));
@@ -533,7 +533,8 @@ fn list_files(dir: &Path) -> Result<Vec<(u64, u64)>, StoreError> {
     // An empty file at the end was created just before a crash, and can safely be deleted.
     while let Some((base, _)) = files.pop_if(|(_, length)| *length == 0) {
         let path = dir.join(file_name(base));
-        fs::remove_file(&path).map_err(|e| StoreError::io("remove", path, e))?;
+        disk.remove_file(&path)
+            .map_err(|e| StoreError::io("remove", path, e))?;
     }
     Ok(files)
 }

@@ -123,7 +123,7 @@ impl ConsumeQueueStore {
 
         // If the process is out of file descriptors, this closes the cached files and retries.
         let file = self.open_with_cache_as_reserve(|| self.disk.open(&path, &options))?;
-        if create && file.metadata()?.len() < self.file_size {
+        if create && self.disk.file_len(&file)? < self.file_size {
             self.disk.set_len(&file, self.file_size)?;
         }
 

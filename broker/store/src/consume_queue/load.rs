@@ -129,7 +129,8 @@ impl ConsumeQueueStore {
     ///
     /// Also extends each truncated file to its full length.
     fn usable_files(&self, queue: &ConsumeQueue) -> io::Result<Vec<u64>> {
-        let mut file_starts = self.open_with_cache_as_reserve(|| numbered_files(&queue.dir))?;
+        let mut file_starts =
+            self.open_with_cache_as_reserve(|| numbered_files(&*self.disk, &queue.dir))?;
         file_starts.retain(|file_start| file_start % self.file_size == 0);
 
         // Use only the newest run of consecutive files.
@@ -144,7 +145,7 @@ impl ConsumeQueueStore {
         let mut first_usable_index = 0;
         for (index, file_start) in file_starts.iter().enumerate() {
             let path = queue.dir.join(file_name(*file_start));
-            let is_truncated = fs::metadata(&path)?.len() < self.file_size;
+            let is_truncated = self.disk.metadata(&path)?.len() < self.file_size;
             if !is_truncated {
                 continue;
             }

@@ -1,6 +1,6 @@
 //! File operations that tests can replace to simulate failing disks.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, DirEntry, File, Metadata, OpenOptions};
 use std::io::{self, IoSlice};
 use std::path::Path;
 
@@ -52,6 +52,39 @@ pub trait Disk: Send + Sync + 'static {
     fn set_len(&self, file: &File, len: u64) -> io::Result<()> {
         file.set_len(len)
     }
+    /// Allocates or frees the disk space of a part of a file, like `fallocate`. The file's length
+    /// does not change.
+    ///
+    /// # Errors
+    ///
+    /// If the system cannot do this, or if the disk fails or is full.
+    fn fallocate(&self, file: &File, mode: FallocateMode, at: u64, len: u64) -> io::Result<()> {
+        crate::fs::platform::fallocate(file, mode, at, len)
+    }
+    /// Returns the length of an open file, in bytes.
+    ///
+    /// # Errors
+    ///
+    /// If `fstat` fails.
+    fn file_len(&self, file: &File) -> io::Result<u64> {
+        Ok(file.metadata()?.len())
+    }
+    /// Returns the metadata of a file or directory.
+    ///
+    /// # Errors
+    ///
+    /// If the file does not exist, or if `stat` fails for another reason.
+    fn metadata(&self, path: &Path) -> io::Result<Metadata> {
+        fs::metadata(path)
+    }
+    /// Returns the entries of a directory, in no particular order.
+    ///
+    /// # Errors
+    ///
+    /// If the directory does not exist, or cannot be opened or read.
+    fn read_dir(&self, path: &Path) -> io::Result<Vec<DirEntry>> {
+        fs::read_dir(path)?.collect()
+    }
     /// Adds, removes or renames an entry of a directory.
     ///
     /// # Errors
@@ -92,6 +125,15 @@ pub trait Disk: Send + Sync + 'static {
     }
 }
 
+/// What [`Disk::fallocate`] does with a part of a file.
+#[derive(Clone, Copy, Debug)]
+pub enum FallocateMode {
+    /// Allocates disk space, so that later writes need not.
+    Reserve,
+    /// Frees the disk space. The part then reads as zeros.
+    PunchHole,
+}
+
 /// The argument of [`Disk::update_directory`].
 #[derive(Clone, Copy, Debug)]
 pub enum DirectoryUpdate<'a> {
@@ -126,6 +168,14 @@ impl dyn Disk {
         self.update_directory(DirectoryUpdate::CreateDirAll(path))
     }
 
+    /// Whether a file or directory exists.
+    pub fn exists(&self, path: &Path) -> io::Result<bool> {
+        match self.metadata(path) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(false),
+            result => result.map(|_| true),
+        }
+    }
+
     /// Removes a file.
     pub fn remove_file(&self, path: &Path) -> io::Result<()> {
         self.update_directory(DirectoryUpdate::RemoveFile(path))
@@ -147,7 +197,7 @@ impl dyn Disk {
     /// Reads a whole file.
     pub fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         let file = open_read_only(self, path)?;
-        let mut bytes = vec![0; file.metadata()?.len() as usize];
+        let mut bytes = vec![0; self.file_len(&file)? as usize];
         let read_len = self.read_at(&file, &mut bytes, 0)?;
         bytes.truncate(read_len);
         Ok(bytes)
@@ -266,11 +316,15 @@ pub(crate) fn zero_from(
     mut position: u64,
     end: u64,
 ) -> io::Result<()> {
-    if position >= end || crate::fs::platform::punch_hole(file, position, end - position) {
+    if position >= end {
+        return Ok(());
+    }
+    let hole = disk.fallocate(file, FallocateMode::PunchHole, position, end - position);
+    if hole.is_ok() {
         return Ok(());
     }
 
-    // The file system does not support holes, so write zeros instead. Skip the parts that are
+    // The file system cannot punch the hole, so write zeros instead. Skip the parts that are
     // already zero.
     const STEP: u64 = 1 << 20;
     let mut buffer = vec![0u8; STEP as usize];

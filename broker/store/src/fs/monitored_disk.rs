@@ -1,17 +1,62 @@
-//! A [`Disk`] that knows whether any thread is inside one of its operations.
+//! A [`Disk`] that knows whether any thread is inside one of its operations, and that can repeat
+//! the operations of a change that must not stop halfway.
 
-use std::fs::{File, OpenOptions};
+use std::fs::{DirEntry, File, Metadata, OpenOptions};
 use std::io::{self, IoSlice};
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use crate::fs::disk::{DirectoryUpdate, Disk, DiskUsage};
+use runtime::descriptors::RETRY_INTERVAL;
+use runtime::sync::Mutex;
+use runtime::thread::{self, ThreadId};
+use rustix::io::Errno;
+
+use crate::fs::disk::{DirectoryUpdate, Disk, DiskUsage, FallocateMode};
+
+/// The errors after which [`MonitoredDisk::retry_on`] repeats an operation.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum RetriedErrors {
+    /// Only `EIO`. This is for code that has its own way to handle a full disk and a lack of file
+    /// descriptors.
+    Device,
+    /// `EIO`, a full disk, and a lack of file descriptors.
+    AllTemporary,
+}
+
+impl RetriedErrors {
+    fn contains(self, error: &io::Error) -> bool {
+        match Errno::from_io_error(error) {
+            Some(Errno::IO) => true,
+            Some(Errno::NOSPC | Errno::DQUOT | Errno::MFILE | Errno::NFILE) => {
+                matches!(self, Self::AllTemporary)
+            }
+            _ => false,
+        }
+    }
+}
 
 /// Passes every call to another disk, and counts the calls that have not returned yet.
 pub(crate) struct MonitoredDisk {
     disk: Arc<dyn Disk>,
     running_count: AtomicUsize,
+    /// One entry for each [`RetryGuard`].
+    retrying_threads: Mutex<Vec<(ThreadId, RetriedErrors)>>,
+    is_closing: AtomicBool,
+}
+
+/// Ends the effect of [`MonitoredDisk::retry_on`] when it is dropped.
+#[must_use]
+pub(crate) struct RetryGuard<'a>(&'a MonitoredDisk);
+
+impl Drop for RetryGuard<'_> {
+    fn drop(&mut self) {
+        let caller = thread::current_id();
+        let mut entries = self.0.retrying_threads.lock();
+        if let Some(index) = entries.iter().rposition(|(thread, _)| *thread == caller) {
+            entries.remove(index);
+        }
+    }
 }
 
 impl MonitoredDisk {
@@ -19,6 +64,8 @@ impl MonitoredDisk {
         Self {
             disk,
             running_count: AtomicUsize::new(0),
+            retrying_threads: Mutex::default(),
+            is_closing: AtomicBool::new(false),
         }
     }
 
@@ -27,11 +74,62 @@ impl MonitoredDisk {
         self.running_count.load(Ordering::Relaxed) > 0
     }
 
-    fn run<T>(&self, operation: impl FnOnce(&dyn Disk) -> T) -> T {
+    /// Makes each file operation of the calling thread repeat itself after one of `errors`, until
+    /// the guard is dropped. To the rest of the broker, the disk then seems to hang.
+    ///
+    /// This is for a change that would leave the store unusable if it stopped halfway. A sync is
+    /// never repeated, because its data may be lost.
+    pub(crate) fn retry_on(&self, errors: RetriedErrors) -> RetryGuard<'_> {
+        let entry = (thread::current_id(), errors);
+        self.retrying_threads.lock().push(entry);
+        RetryGuard(self)
+    }
+
+    /// Lets every operation fail at its next error, so that the store can shut down.
+    pub(crate) fn stop_retrying(&self) {
+        self.is_closing.store(true, Ordering::Relaxed);
+    }
+
+    fn run_once<T>(&self, operation: impl FnOnce(&dyn Disk) -> T) -> T {
         self.running_count.fetch_add(1, Ordering::Relaxed);
         let result = operation(&*self.disk);
         self.running_count.fetch_sub(1, Ordering::Relaxed);
         result
+    }
+
+    /// Runs an operation that is safe to repeat.
+    fn run<T>(&self, mut operation: impl FnMut(&dyn Disk) -> io::Result<T>) -> io::Result<T> {
+        self.run_once(|disk| {
+            let mut failure_count = 0;
+            loop {
+                match operation(disk) {
+                    Err(error) if self.is_retried(&error) => pause_after(&error, failure_count),
+                    result => return result,
+                }
+                failure_count += 1;
+            }
+        })
+    }
+
+    /// Whether the calling thread repeats an operation that has failed with `error`.
+    #[cold]
+    fn is_retried(&self, error: &io::Error) -> bool {
+        let caller = thread::current_id();
+        let entries = self.retrying_threads.lock();
+        let is_requested = entries
+            .iter()
+            .any(|(thread, errors)| *thread == caller && errors.contains(error));
+        is_requested && !self.is_closing.load(Ordering::Relaxed)
+    }
+}
+
+/// Waits until a failed operation may be repeated. The first repetition follows at once.
+#[cold]
+fn pause_after(error: &io::Error, earlier_failures: u64) {
+    if earlier_failures == 0 {
+        tracing::error!(%error, "the store waits for its disk to finish truncating the log");
+    } else {
+        thread::sleep(RETRY_INTERVAL);
     }
 }
 
@@ -49,15 +147,32 @@ impl Disk for MonitoredDisk {
     }
 
     fn sync_data(&self, file: &File) -> io::Result<()> {
-        self.run(|disk| disk.sync_data(file))
+        self.run_once(|disk| disk.sync_data(file))
     }
 
     fn sync_all(&self, file: &File) -> io::Result<()> {
-        self.run(|disk| disk.sync_all(file))
+        self.run_once(|disk| disk.sync_all(file))
     }
 
     fn set_len(&self, file: &File, len: u64) -> io::Result<()> {
         self.run(|disk| disk.set_len(file, len))
+    }
+
+    fn fallocate(&self, file: &File, mode: FallocateMode, at: u64, len: u64) -> io::Result<()> {
+        // The callers have a fallback, so they need not wait for the disk.
+        self.run_once(|disk| disk.fallocate(file, mode, at, len))
+    }
+
+    fn file_len(&self, file: &File) -> io::Result<u64> {
+        self.run(|disk| disk.file_len(file))
+    }
+
+    fn metadata(&self, path: &Path) -> io::Result<Metadata> {
+        self.run(|disk| disk.metadata(path))
+    }
+
+    fn read_dir(&self, path: &Path) -> io::Result<Vec<DirEntry>> {
+        self.run(|disk| disk.read_dir(path))
     }
 
     fn update_directory(&self, update: DirectoryUpdate<'_>) -> io::Result<()> {
@@ -65,14 +180,14 @@ impl Disk for MonitoredDisk {
     }
 
     fn drop_page_cache(&self, file: &File, at: u64, len: u64) {
-        self.run(|disk| disk.drop_page_cache(file, at, len));
+        self.run_once(|disk| disk.drop_page_cache(file, at, len));
     }
 
     fn sync_file_system(&self, directory: &File) -> Option<io::Result<()>> {
-        self.run(|disk| disk.sync_file_system(directory))
+        self.run_once(|disk| disk.sync_file_system(directory))
     }
 
     fn usage(&self, path: &Path) -> io::Result<DiskUsage> {
-        self.run(|disk| disk.usage(path))
+        self.run_once(|disk| disk.usage(path))
     }
 }

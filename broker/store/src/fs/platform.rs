@@ -2,6 +2,9 @@
 //! systems, some functions are unavailable, which makes the store slower but no less safe.
 
 use std::fs::File;
+use std::io;
+
+use super::disk::FallocateMode;
 
 /// The memory size that is assumed if the machine does not report its memory.
 const ASSUMED_MEMORY_BYTES: u64 = 4 << 30;
@@ -24,30 +27,20 @@ fn machine_memory_bytes() -> Option<u64> {
     None
 }
 
-/// Allocates disk space for a part of a file without changing its length. Returns false if the
-/// system cannot do this.
+/// See [`Disk::fallocate`](super::disk::Disk::fallocate).
 #[cfg(target_os = "linux")]
-pub(crate) fn reserve(file: &File, at: u64, len: u64) -> bool {
-    rustix::fs::fallocate(file, rustix::fs::FallocateFlags::KEEP_SIZE, at, len).is_ok()
-}
-
-#[cfg(not(target_os = "linux"))]
-pub(crate) fn reserve(_file: &File, _at: u64, _len: u64) -> bool {
-    false
-}
-
-/// Punches a hole in a file, so that the range reads as zeros. Returns false if the system cannot
-/// do this.
-#[cfg(target_os = "linux")]
-pub(crate) fn punch_hole(file: &File, at: u64, len: u64) -> bool {
+pub(crate) fn fallocate(file: &File, mode: FallocateMode, at: u64, len: u64) -> io::Result<()> {
     use rustix::fs::FallocateFlags;
-    let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-    rustix::fs::fallocate(file, flags, at, len).is_ok()
+    let flags = match mode {
+        FallocateMode::Reserve => FallocateFlags::KEEP_SIZE,
+        FallocateMode::PunchHole => FallocateFlags::KEEP_SIZE | FallocateFlags::PUNCH_HOLE,
+    };
+    Ok(rustix::fs::fallocate(file, flags, at, len)?)
 }
 
 #[cfg(not(target_os = "linux"))]
-pub(crate) fn punch_hole(_file: &File, _at: u64, _len: u64) -> bool {
-    false
+pub(crate) fn fallocate(_file: &File, _mode: FallocateMode, _at: u64, _len: u64) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
 }
 
 /// Whether the file has data at or after this position. Returns true if the system cannot determine
@@ -93,11 +86,11 @@ pub(crate) fn set_read_ahead(_file: &File, _enabled: bool) {}
 /// Syncs the whole file system that contains this directory. Returns `None` on systems that cannot
 /// do this; then each file must be synced.
 #[cfg(target_os = "linux")]
-pub(crate) fn sync_file_system(directory: &File) -> Option<std::io::Result<()>> {
+pub(crate) fn sync_file_system(directory: &File) -> Option<io::Result<()>> {
     Some(rustix::fs::syncfs(directory).map_err(Into::into))
 }
 
 #[cfg(not(target_os = "linux"))]
-pub(crate) fn sync_file_system(_directory: &File) -> Option<std::io::Result<()>> {
+pub(crate) fn sync_file_system(_directory: &File) -> Option<io::Result<()>> {
     None
 }

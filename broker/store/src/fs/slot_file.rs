@@ -19,8 +19,10 @@ pub fn replace_file(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> io::Result<()
 
     let write = || {
         let file = create_empty(disk, &temporary_path)?;
-        if let Ok(old_metadata) = fs::metadata(path) {
-            file.set_permissions(old_metadata.permissions())?;
+        match disk.metadata(path) {
+            Ok(old_metadata) => file.set_permissions(old_metadata.permissions())?,
+            Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+            Err(e) => return Err(e),
         }
         write_all_at(disk, &file, bytes, 0)?;
         runtime::blocking::debug_assert_may_block();
@@ -148,7 +150,8 @@ impl DoubleBufferedFile {
             Err(e) => return Err(e),
         };
         self.disk.sync_data(&file)?;
-        self.disk.drop_page_cache(&file, 0, file.metadata()?.len());
+        self.disk
+            .drop_page_cache(&file, 0, self.disk.file_len(&file)?);
         let bytes = self.disk.read(&self.path)?;
         Ok(newest(&bytes).map(|(newest_slot, sequence, _)| OpenSlots {
             file,

@@ -263,10 +263,9 @@ impl StoreCheckpointFiles {
 
         // Extend the file `checkpoint` to the length that it has in Apache's broker.
         let length = files
-            .checkpoint_file
-            .metadata()
-            .map_err(|e| StoreError::io("look at", &checkpoint_path, e))?
-            .len();
+            .disk
+            .file_len(&files.checkpoint_file)
+            .map_err(|e| StoreError::io("look at", &checkpoint_path, e))?;
         if length < CHECKPOINT_LEN {
             files
                 .disk

@@ -170,14 +170,13 @@ impl CommitLogFlushStateFile {
 /// Removes all files below this directory from the page cache, so that they are read from disk
 /// again.
 pub(crate) fn drop_dir_page_cache(directory: &Path, disk: &dyn Disk) -> io::Result<()> {
-    let entries = match fs::read_dir(directory) {
+    let entries = match disk.read_dir(directory) {
         Ok(entries) => entries,
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(e) => return Err(e),
     };
 
     for entry in entries {
-        let entry = entry?;
         if entry.file_type()?.is_dir() {
             drop_dir_page_cache(&entry.path(), disk)?;
             continue;
@@ -189,7 +188,7 @@ pub(crate) fn drop_dir_page_cache(directory: &Path, disk: &dyn Disk) -> io::Resu
         if let Err(error) = disk.sync_data(&file) {
             tracing::warn!(%error, path = %entry.path().display(), "a file could not be synced");
         }
-        disk.drop_page_cache(&file, 0, file.metadata()?.len());
+        disk.drop_page_cache(&file, 0, disk.file_len(&file)?);
     }
     Ok(())
 }

@@ -7,7 +7,7 @@ use std::{fs, io};
 use crate::commit_log::segment::{file_name, numbered_files};
 use crate::config::StoreConfig;
 use crate::error::StoreError;
-use crate::fs::disk::read_full_at;
+use crate::fs::disk::{RealDisk, read_full_at};
 
 /// The name of a marker file in the store directory. The file exists while a conversion has not
 /// finished writing the store.
@@ -50,7 +50,8 @@ pub(crate) fn check_supported_format(config: &StoreConfig) -> Result<(), StoreEr
     // directory. In that directory, only the content of the first file shows which broker wrote the
     // log. `raft_log` is set if this broker is a DLedger member.
     let log_dir = config.commit_log_dir();
-    let base_offsets = numbered_files(&log_dir).map_err(|e| StoreError::io("list", &log_dir, e))?;
+    let base_offsets =
+        numbered_files(&RealDisk, &log_dir).map_err(|e| StoreError::io("list", &log_dir, e))?;
     if config.raft_log.is_some()
         && let Some(first_base_offset) = base_offsets.first()
         && begins_java_entry(&log_dir.join(file_name(*first_base_offset)))?
@@ -129,7 +130,7 @@ pub(crate) fn begins_java_entry(path: &Path) -> Result<bool, StoreError> {
 pub(crate) fn check_dledger_mode(config: &StoreConfig) -> Result<(), StoreError> {
     let list_error = |path: &Path, e| StoreError::io("list", path, e);
     let has_log_files = |dir: &Path| -> Result<bool, StoreError> {
-        let files = numbered_files(dir).map_err(|e| list_error(dir, e))?;
+        let files = numbered_files(&RealDisk, dir).map_err(|e| list_error(dir, e))?;
         Ok(!files.is_empty())
     };
 

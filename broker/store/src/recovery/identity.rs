@@ -15,7 +15,7 @@ use crate::commit_log::record::STORE_TIMESTAMP_HEAD;
 use crate::commit_log::segment::{CommitLogSegments, file_name, numbered_files};
 use crate::config::StoreConfig;
 use crate::error::StoreError;
-use crate::fs::disk::read_full_at;
+use crate::fs::disk::{RealDisk, read_full_at};
 
 /// The number of bytes at the start of a record that identify the record. Every record is at least
 /// this long.
@@ -87,7 +87,7 @@ fn has_log_lost_content(root: &Path, log_dir: &Path) -> Result<bool, StoreError>
     // Collect each blank file, with the range of log positions that it covers. A file of length 0
     // counts as missing. If any file begins with data, the content is not lost.
     let mut blank_files = Vec::new();
-    for file_start in numbered_files(log_dir).map_err(list_error)? {
+    for file_start in numbered_files(&RealDisk, log_dir).map_err(list_error)? {
         let path = log_dir.join(file_name(file_start));
         let length = fs::metadata(&path).map_err(list_error)?.len();
         if length == 0 {
@@ -148,7 +148,7 @@ fn has_queue_files(queues_dir: &Path) -> io::Result<bool> {
         }
         for queue in fs::read_dir(topic_dir)? {
             let queue_dir = queue?.path();
-            if queue_dir.is_dir() && !numbered_files(&queue_dir)?.is_empty() {
+            if queue_dir.is_dir() && !numbered_files(&RealDisk, &queue_dir)?.is_empty() {
                 return Ok(true);
             }
         }

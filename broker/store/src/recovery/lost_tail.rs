@@ -25,8 +25,8 @@ pub(crate) struct LostTailMarker {
 impl LostTailMarker {
     pub(crate) fn open(disk: Arc<dyn Disk>, root: &Path) -> Result<Self, StoreError> {
         let path = root.join(FILE);
-        let exists = path
-            .try_exists()
+        let exists = disk
+            .exists(&path)
             .map_err(|e| StoreError::io("look at", &path, e))?;
         Ok(Self {
             disk,

@@ -1,6 +1,7 @@
 //! The work of the background threads: syncing the log, saving offsets, preparing disk space.
 
 use super::*;
+use crate::fs::disk::FallocateMode;
 use crate::recovery::identity::{self, RECORD_HEAD_BYTES};
 
 /// A piece of the background threads' work, see [`MessageStore::step`].
@@ -498,11 +499,17 @@ impl MessageStore {
                 .min(segment.end())
                 .min(written_end + PREPARE_AHEAD);
             let is_prepared = match self.config.flush {
-                FlushDiskType::AsyncFlush => crate::fs::platform::reserve(
-                    &segment.file,
-                    from - segment.base_offset,
-                    to - from,
-                ),
+                FlushDiskType::AsyncFlush => {
+                    let file_position = from - segment.base_offset;
+                    self.disk
+                        .fallocate(
+                            &segment.file,
+                            FallocateMode::Reserve,
+                            file_position,
+                            to - from,
+                        )
+                        .is_ok()
+                }
                 FlushDiskType::SyncFlush => self.fill_with_zeros(&segment, from, to),
             };
             self.preallocated_offset.store(to, Ordering::Relaxed);

@@ -1,6 +1,7 @@
 //! Opens the files of a store and recovers them.
 
 use std::fs;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::{
@@ -106,6 +107,10 @@ impl RecoveredStoreComponents {
     ) -> Result<Self, StoreError> {
         let root = &config.root;
         let store_dir_lock = lock_and_check(config)?;
+        let exists = |path: PathBuf| {
+            disk.exists(&path)
+                .map_err(|e| StoreError::io("look at", path, e))
+        };
 
         // Find out how the previous process ended. `flush_state` is what that process recorded
         // about its syncs, and is `None` after a reboot. If one of its writes or syncs failed
@@ -113,7 +118,7 @@ impl RecoveredStoreComponents {
         let (flush_state_file, flush_state) =
             CommitLogFlushStateFile::open(Arc::clone(disk), root)?;
         let io_failed = flush_state.is_some_and(|state| state.io_failed);
-        let was_clean = !abort_file(config).exists() && !io_failed;
+        let was_clean = !exists(abort_file(config))? && !io_failed;
         if io_failed {
             drop_cached_queues_and_index(config, &**disk)?;
         }
@@ -127,7 +132,7 @@ impl RecoveredStoreComponents {
         // Every broker writes the file `checkpoint`, but no backup contains it. So a log without
         // that file was restored. Detect this now, because the next step creates the file.
         let lost_tail = LostTailMarker::open(Arc::clone(disk), root)?;
-        if log.last_end() > 0 && !root.join("checkpoint").exists() {
+        if log.last_end() > 0 && !exists(root.join("checkpoint"))? {
             // The marker holds the end of the log, which is filled in after the recovery.
             let placeholder_log_end = 0;
             lost_tail.set(placeholder_log_end);

@@ -491,6 +491,8 @@ impl MessageStore {
 
         // Remove the entries from the frame index, and move the watermarks back to `position`.
         // After an error, the index may lack only some of the entries, so the store cannot go on.
+        // Therefore wait for the disk if an error is temporary.
+        let _retrying = self.monitored_disk.retry_on(RetriedErrors::AllTemporary);
         let read_header = |frame_position| self.header_at(frame_position);
         if let Err(error) = self.frame_index()?.truncate_to(position, read_header) {
             drop(state);
@@ -527,7 +529,8 @@ impl MessageStore {
     ///
     /// # Errors
     ///
-    /// If the store has no Raft log or its files cannot be reset.
+    /// If the store has no Raft log or its files cannot be reset. After a
+    /// [retryable](StoreError::is_retryable) error, the call can be repeated.
     pub fn start_after(&self, entry: RaftEntryId, position: u64) -> Result<(), StoreError> {
         let frame_index = self.frame_index()?;
         self.close_gate();
@@ -535,7 +538,10 @@ impl MessageStore {
         self.drive();
 
         let _resetting = self.commit_log_reset_lock.lock();
+        let retrying = self.monitored_disk.retry_on(RetriedErrors::Device);
         frame_index.start_after(entry, position)?;
+        drop(retrying);
+
         self.truncate_to(self.log.min_offset())?;
         self.start_at(position)?;
         self.reput_from_offset.store(position, Ordering::Release);

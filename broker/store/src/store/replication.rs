@@ -12,7 +12,8 @@ const TRUNCATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl MessageStore {
     /// Truncates the log at `position`, which must be a record boundary. Also truncates the consume
-    /// queues and the index, and saves a new recovery checkpoint.
+    /// queues and the index, and saves a new recovery checkpoint. Once the truncation has begun, it
+    /// waits for a failing disk instead of stopping halfway.
     ///
     /// # Errors
     ///
@@ -56,6 +57,8 @@ impl MessageStore {
             ignore_disk_full(index.write())?;
         }
 
+        let _retrying = self.monitored_disk.retry_on(RetriedErrors::Device);
+
         // Increment `truncation_count`, by which readers detect that their data may be stale.
         self.truncation_count.fetch_add(1, Ordering::AcqRel);
 
@@ -92,6 +95,8 @@ impl MessageStore {
 
         self.flush_state_file.record_truncation(position)?;
         writer.last_record_phy_offset = last_record_position;
+
+        let _retrying_all = self.monitored_disk.retry_on(RetriedErrors::AllTemporary);
         if let Err(error) = self.truncate_commit_log(&mut append_state, position) {
             drop(append_state);
             self.truncation_failed(&error);
@@ -200,9 +205,15 @@ impl MessageStore {
         recovery_checkpoint.dispatch_synced_phy_offset = 0;
         recovery_checkpoint.apache_checkpoint.logics_msg_timestamp = 0;
 
+        // Never raise the offset up to which the queue files are complete. If the disk is full, the
+        // newest queue entries are only in memory.
+        let complete_until = recovery_checkpoint
+            .dispatched_phy_offset
+            .min(self.confirm_offset());
+        recovery_checkpoint.dispatched_phy_offset = complete_until;
+        recovery_checkpoint.queue_table_end_phy_offset = complete_until;
+
         // Describe the queues and the index as they are now. `u64::MAX` stands for an empty index.
-        recovery_checkpoint.dispatched_phy_offset = self.confirm_offset();
-        recovery_checkpoint.queue_table_end_phy_offset = self.confirm_offset();
         recovery_checkpoint.last_record_phy_offset = last_record_phy_offset;
         recovery_checkpoint.queue_count = self.queues.count_on_disk() as u64;
         recovery_checkpoint.last_indexed_phy_offset = self
@@ -265,11 +276,13 @@ impl MessageStore {
         // If the log will start earlier than it does now, the master will send records again that
         // this store has already had and deleted. The queues must forget these records first.
         if position < self.log.min_offset() {
+            let _retrying = self.monitored_disk.retry_on(RetriedErrors::Device);
             self.queues.rewind_to(position)?;
         }
 
         // Replace the log's files with an empty one at `position`. Nothing remains to be flushed,
         // neither from this process nor from the broker's previous run.
+        let retrying = self.monitored_disk.retry_on(RetriedErrors::AllTemporary);
         self.flush_state_file.begin(position)?;
         self.previous_run_end_phy_offset.store(0, Ordering::Release);
         self.log.clear(position)?;
@@ -277,6 +290,7 @@ impl MessageStore {
         // the log as missing. If the file cannot be created now, the first write tries again.
         let _ = self.log.ensure(position);
         self.queues.light_queue_index.clear()?;
+        drop(retrying);
 
         // The *watermarks* are the positions that say how far the log is written, flushed and so
         // on. Move all of them to the new start.

@@ -1,7 +1,6 @@
 //! Deletes old log files, by age or because the disk is too full, and refuses writes if the disk is
 //! nearly full.
 
-use std::fs;
 use std::io;
 use std::ops::Range;
 use std::path::Path;
@@ -9,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
 use crate::error::{NotWritableReason, StoreError, error_chain};
-use crate::fs::disk::DiskUsage;
+use crate::fs::disk::{Disk, DiskUsage};
 use crate::put::AppendPriority;
 use crate::store::MessageStore;
 
@@ -17,8 +16,8 @@ use crate::store::MessageStore;
 /// metadata files. On a small disk, 1 % of the disk's size is kept instead.
 const SPARE_BYTES: u64 = 8 << 20;
 
-fn modified_ms(path: &Path) -> io::Result<i64> {
-    let modified = fs::metadata(path)?.modified()?;
+fn modified_ms(disk: &dyn Disk, path: &Path) -> io::Result<i64> {
+    let modified = disk.metadata(path)?.modified()?;
     Ok(modified
         .duration_since(SystemTime::UNIX_EPOCH)
         .map_or(0, |since_epoch| {
@@ -195,7 +194,7 @@ impl MessageStore {
         );
 
         for segment in self.log.all() {
-            let Ok(modified) = modified_ms(&segment.path) else {
+            let Ok(modified) = modified_ms(&*self.disk, &segment.path) else {
                 continue;
             };
 
@@ -338,8 +337,8 @@ impl MessageStore {
             return Ok(Some(SegmentDeletionReason::Expired));
         }
 
-        let modified =
-            modified_ms(&oldest.path).map_err(|e| StoreError::io("look at", &oldest.path, e))?;
+        let modified = modified_ms(&*self.disk, &oldest.path)
+            .map_err(|e| StoreError::io("look at", &oldest.path, e))?;
         let reserved_ms = self.dynamic_config.reserved_ms();
         Ok((now.saturating_sub(modified) > reserved_ms).then_some(SegmentDeletionReason::Expired))
     }

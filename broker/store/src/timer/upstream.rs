@@ -211,7 +211,7 @@ impl ApacheTimerWheelFiles {
     /// Calls `visit` with each unit of the timer log. Each file is read up to the first bytes that
     /// are not a valid unit.
     fn for_each_unit(&self, mut visit: impl FnMut(TimerLogUnit)) -> io::Result<()> {
-        for base in numbered_files(&self.log_dir())? {
+        for base in numbered_files(&RealDisk, &self.log_dir())? {
             let path = self.log_dir().join(file_name(base));
             let file = File::open(&path)?;
             let mut position = 0;
@@ -309,7 +309,7 @@ impl ApacheTimerWheelFiles {
     /// there was no old file.
     fn replace_timer_log(&self, default_file_size: u64) -> io::Result<TimerLogWriter> {
         let dir = self.log_dir();
-        let old_bases = numbered_files(&dir)?;
+        let old_bases = numbered_files(&RealDisk, &dir)?;
         let file_size = match old_bases.first() {
             // Apache's broker requires files of equal length.
             Some(base) => fs::metadata(dir.join(file_name(*base)))?.len(),

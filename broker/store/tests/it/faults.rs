@@ -29,6 +29,7 @@ struct FaultyDisk {
     reads_fail: AtomicBool,
     /// Whether the files of the log and of the timer index cannot be removed.
     removals_fail: AtomicBool,
+    failed_removals: AtomicU64,
     /// A directory whose files cannot be removed.
     unremovable_dir: Mutex<Option<std::path::PathBuf>>,
     /// The inode numbers of the files that the store only overwrites, which needs no free space.
@@ -70,6 +71,7 @@ impl Disk for FaultyDisk {
         if matches!(update, DirectoryUpdate::RemoveFile(path) if is_numbered(path))
             && self.removals_fail.load(Ordering::SeqCst)
         {
+            self.failed_removals.fetch_add(1, Ordering::SeqCst);
             return Err(io::Error::from_raw_os_error(5));
         }
         if let DirectoryUpdate::RemoveFile(path) = update
@@ -322,17 +324,30 @@ fn a_caller_of_drive_does_not_keep_writing_when_the_rounds_are_slow() {
 }
 
 #[test]
-fn a_truncation_that_cannot_remove_a_log_file_poisons_the_store() {
-    let dir = tempfile::tempdir().unwrap();
-    let (disk, store) = faulty_without_threads(dir.path());
-    let kept_end = put(&store, "t", 0, b"kept").end_phy_offset;
-    for _ in 0..4 {
-        put(&store, "t", 0, &[7; 7_000]);
-    }
+fn a_truncation_waits_for_a_failing_disk_until_it_works_or_the_store_shuts_down() {
+    for is_repaired in [true, false] {
+        let dir = tempfile::tempdir().unwrap();
+        let (disk, store) = faulty_without_threads(dir.path());
+        let kept_end = put(&store, "t", 0, b"kept").end_phy_offset;
+        for _ in 0..4 {
+            put(&store, "t", 0, &[7; 7_000]);
+        }
 
-    disk.removals_fail.store(true, Ordering::SeqCst);
-    assert!(store.truncate_to(kept_end).is_err());
-    assert!(store.poisoned().is_some());
+        disk.removals_fail.store(true, Ordering::SeqCst);
+        let result = std::thread::scope(|scope| {
+            let truncation = scope.spawn(|| store.truncate_to(kept_end));
+            wait(|| disk.failed_removals.load(Ordering::SeqCst) > 2 || truncation.is_finished());
+            if is_repaired {
+                disk.removals_fail.store(false, Ordering::SeqCst);
+            } else {
+                store.shutdown();
+            }
+            truncation.join().unwrap()
+        });
+
+        assert_eq!(result.is_ok(), is_repaired);
+        assert_eq!(store.poisoned().is_none(), is_repaired);
+    }
 }
 
 /// Lets all log files of a store expire, and runs retention while it cannot remove the files in

@@ -14,7 +14,7 @@ use crate::common::*;
 
 const OWN: u32 = 1;
 
-fn framed(root: &Path) -> StoreConfig {
+pub(crate) fn framed(root: &Path) -> StoreConfig {
     let mut config = small(root);
     config.commit_log_path = Some(root.join("dledger-n0"));
     config.raft_log = Some(RaftLogOpenState::default());
@@ -23,7 +23,7 @@ fn framed(root: &Path) -> StoreConfig {
 
 /// Makes this store the leader: appends an entry without messages, commits that entry, and opens
 /// the gate that lets the store accept messages.
-fn lead(store: &MessageStore, term: u64) {
+pub(crate) fn lead(store: &MessageStore, term: u64) {
     let frame = store.append_entry(term, OWN, b"").unwrap();
     store.drive_blocking();
     store.advance_confirm(frame.end());
@@ -31,7 +31,7 @@ fn lead(store: &MessageStore, term: u64) {
     store.open_gate(term).unwrap();
 }
 
-fn commit_all(store: &MessageStore) {
+pub(crate) fn commit_all(store: &MessageStore) {
     store.advance_confirm(store.written_offset());
     store.drive_blocking();
 }

@@ -17,3 +17,4 @@ mod many;
 mod missing;
 mod model;
 mod power;
+mod truncation_faults;

@@ -87,7 +87,9 @@ impl ReplicaStateFiles {
             remove(&*self.disk, &self.epochs_path)?;
         }
 
-        if store.last_shutdown() != LastShutdown::PowerLost || !self.state_path.exists() {
+        if store.last_shutdown() != LastShutdown::PowerLost
+            || !self.disk.exists(&self.state_path)?
+        {
             return Ok(());
         }
 
@@ -217,7 +219,7 @@ impl ReplicaStateFiles {
 }
 
 fn remove(disk: &dyn Disk, path: &Path) -> io::Result<()> {
-    if !path.exists() {
+    if !disk.exists(path)? {
         return Ok(());
     }
     disk.remove_file(path)
@@ -265,7 +267,10 @@ fn write(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> io::Result<()> {
 
     // Reserve disk space for the next write in the spare file, with room for the content to grow.
     let size = (2 * bytes.len()).next_multiple_of(BLOCK_BYTES);
-    if !fs::metadata(&spare).is_ok_and(|spare| spare.len() >= size as u64) {
+    if !disk
+        .metadata(&spare)
+        .is_ok_and(|spare| spare.len() >= size as u64)
+    {
         // If this fails, the next write tries again.
         let _ = store::create_empty(disk, &spare)
             .and_then(|file| store::write_all_at(disk, &file, &vec![b'\n'; size], 0));
@@ -297,8 +302,8 @@ pub(super) fn keep_truncated(
 
     // Delete the oldest copies to make room for the new copy. The numbers in the file names are
     // padded with zeros, so the names sort from oldest to newest.
-    let paths = fs::read_dir(&directory)?.map(|entry| entry.map(|entry| entry.path()));
-    let mut older_copies = paths.collect::<io::Result<Vec<_>>>()?;
+    let entries = disk.read_dir(&directory)?;
+    let mut older_copies = Vec::from_iter(entries.iter().map(fs::DirEntry::path));
     older_copies.sort();
     for path in older_copies.iter().rev().skip(MAX_KEPT_COPIES - 1) {
         disk.remove_file(path)?;

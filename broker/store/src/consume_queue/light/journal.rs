@@ -65,14 +65,14 @@ impl LightQueueJournal {
         // file does not start where the previous file ends.
         let mut files = BTreeMap::new();
         let mut previous_end = None;
-        for file_start in numbered_files(&dir)? {
+        for file_start in numbered_files(&*disk, &dir)? {
             let path = dir.join(file_name(file_start));
             if previous_end.is_some_and(|previous_end| previous_end != file_start) {
                 disk.remove_file(&path)?;
                 continue;
             }
             let file = open_existing(&*disk, &path)?;
-            previous_end = Some(file_start.saturating_add(file.metadata()?.len()));
+            previous_end = Some(file_start.saturating_add(disk.file_len(&file)?));
             files.insert(file_start, Arc::new(LongLivedFile::from(file)));
         }
 
@@ -113,8 +113,13 @@ impl LightQueueJournal {
 
     /// Whether a journal has existed, but something other than the broker has deleted all its
     /// files.
-    pub(super) fn is_lost(&self) -> bool {
-        !self.has_files() && self.marker().exists()
+    pub(super) fn is_lost(&self) -> Result<bool, StoreError> {
+        if self.has_files() {
+            return Ok(false);
+        }
+        self.disk
+            .exists(&self.marker())
+            .map_err(self.error("look at"))
     }
 
     pub(super) fn start(&self) -> u64 {
@@ -271,7 +276,7 @@ impl LightQueueJournal {
         let last_file = self.files_by_start_position.read().clone().pop_last();
         if let Some((file_start, file)) = last_file {
             let kept_file_len = watermarks.written_position - file_start;
-            if file.metadata().map_err(self.error("look at"))?.len() > kept_file_len {
+            if self.disk.file_len(&file).map_err(self.error("look at"))? > kept_file_len {
                 self.disk
                     .set_len(&file, kept_file_len)
                     .map_err(self.error("cut"))?;
@@ -314,11 +319,9 @@ impl LightQueueJournal {
     pub(super) fn clear(&self) -> Result<(), StoreError> {
         let mut watermarks = self.watermarks.lock();
         remove_directory(&*self.disk, &self.dir)?;
-        if self.marker().exists() {
-            self.disk
-                .remove_file(&self.marker())
-                .map_err(self.error("remove"))?;
-        }
+        self.disk
+            .remove_file_if_exists(&self.marker())
+            .map_err(self.error("remove"))?;
         self.files_by_start_position.write().clear();
         *self.tail.lock() = JournalTail::default();
         *watermarks = JournalWatermarks::default();

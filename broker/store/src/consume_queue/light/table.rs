@@ -70,7 +70,7 @@ impl LightQueueIndex {
         // The saved heads point to journal entries, the oldest of which may lie at
         // `expiry_applied_until`. So the journal must still reach back that far.
         let lacks_old_entries = self.journal.start() > coverage.expiry_applied_until;
-        if lacks_old_entries || self.journal.is_lost() {
+        if lacks_old_entries || self.journal.is_lost()? {
             return self.reset_for_rebuild();
         }
 
