@@ -2,20 +2,36 @@
 //!
 //! These frames apply to all open calls of their connection, so their cost does not depend on their
 //! size. HTTP/2 handles all frames of one read without a pause, and has no limit of its own.
+//!
+//! This module also counts *filler*, which is padding and frames of unknown types. Filler takes room
+//! in the read buffers that unread `DATA` frames keep alive, but flow control does not limit it.
 
 /// The maximum number of control frames in one read. Clients send a few during the handshake and
 /// the shutdown, and otherwise at most one per round trip.
 pub(crate) const MAX_CONTROL_FRAMES_PER_READ: usize = 16;
 
+/// The most filler that one connection may send. gRPC clients send none, and a proxy may send a few
+/// short frames of an extension.
+const MAX_FILLER_BYTES: usize = 64 << 10;
+/// A padded frame counts as this much filler, which is the longest possible padding.
+const PADDING_BYTES: usize = 256;
+
 /// The length of the preface with which a client begins a connection.
 const PREFACE_BYTES: usize = 24;
 /// The length of a frame header.
 const HEADER_BYTES: usize = 9;
-/// The length of a frame header's *prefix*: three bytes for the payload length, and one for the type.
-const PREFIX_BYTES: usize = 4;
+/// The length of a frame header's *prefix*: three bytes for the payload length, one for the type,
+/// and one for the flags.
+const PREFIX_BYTES: usize = 5;
 
+const DATA: u8 = 0;
+const HEADERS: u8 = 1;
 const SETTINGS: u8 = 4;
 const GOAWAY: u8 = 7;
+/// The lowest frame type that RFC 9113 does not define.
+const FIRST_UNKNOWN_TYPE: u8 = 10;
+/// The flag of a `DATA` or `HEADERS` frame that has padding.
+const PADDED: u8 = 8;
 
 /// Follows the frame boundaries in the input of one connection, without looking at payloads.
 pub(crate) struct ControlFrameCounter {
@@ -24,6 +40,7 @@ pub(crate) struct ControlFrameCounter {
     /// The next prefix, of which the first `prefix_len` bytes have arrived.
     prefix: [u8; PREFIX_BYTES],
     prefix_len: usize,
+    filler_bytes: usize,
 }
 
 impl ControlFrameCounter {
@@ -32,10 +49,11 @@ impl ControlFrameCounter {
             skip_bytes: PREFACE_BYTES,
             prefix: [0; PREFIX_BYTES],
             prefix_len: 0,
+            filler_bytes: 0,
         }
     }
 
-    /// Returns the number of control frames whose type is in `input`. Pass all input of the
+    /// Returns the number of control frames whose prefix ends in `input`. Pass all input of the
     /// connection to this method, in order.
     #[inline]
     pub(crate) fn count(&mut self, input: &[u8]) -> usize {
@@ -50,15 +68,26 @@ impl ControlFrameCounter {
                 continue;
             }
 
-            let [high, middle, low, frame_type] = self.prefix;
+            let [high, middle, low, frame_type, flags] = self.prefix;
             let payload_bytes = u32::from_be_bytes([0, high, middle, low]) as usize;
-            frame_count += usize::from(matches!(frame_type, SETTINGS | GOAWAY));
+            match frame_type {
+                DATA | HEADERS if flags & PADDED != 0 => self.filler_bytes += PADDING_BYTES,
+                SETTINGS | GOAWAY => frame_count += 1,
+                FIRST_UNKNOWN_TYPE..=u8::MAX => self.filler_bytes += HEADER_BYTES + payload_bytes,
+                _ => {}
+            }
             position += HEADER_BYTES - PREFIX_BYTES + payload_bytes;
             self.prefix_len = 0;
         }
 
         self.skip_bytes = position - input.len();
         frame_count
+    }
+
+    /// Whether the connection has sent more than [`MAX_FILLER_BYTES`] of filler.
+    #[inline]
+    pub(crate) fn has_too_much_filler(&self) -> bool {
+        self.filler_bytes > MAX_FILLER_BYTES
     }
 }
 
@@ -80,6 +109,23 @@ pub(crate) mod tests {
             let mut counter = ControlFrameCounter::new();
             let counts = input.chunks(read_bytes).map(|read| counter.count(read));
             assert_eq!(counts.sum::<usize>(), 2, "{read_bytes}");
+        }
+    }
+
+    #[test]
+    fn padding_and_unknown_frames_are_limited() {
+        let padded_frame: &[u8] = &[0, 0, 1, DATA, PADDED, 0, 0, 0, 1, 0];
+        let unknown_frame: &[u8] = &[0, 0, 0, FIRST_UNKNOWN_TYPE, 0, 0, 0, 0, 0];
+
+        for (frame, filler_bytes) in [(padded_frame, PADDING_BYTES), (unknown_frame, HEADER_BYTES)]
+        {
+            let mut counter = ControlFrameCounter::new();
+            counter.count(PREFACE);
+            counter.count(&frame.repeat(MAX_FILLER_BYTES / filler_bytes));
+            assert!(!counter.has_too_much_filler());
+
+            counter.count(frame);
+            assert!(counter.has_too_much_filler());
         }
     }
 }

@@ -15,6 +15,7 @@ pub mod fuzz;
 mod layout;
 pub mod message;
 mod open_calls;
+mod read_ahead;
 mod server;
 mod service;
 mod time_slice;

@@ -302,7 +302,9 @@ async fn refuse(
         if !delay.is_zero() {
             let discarding = async {
                 messages.discard().await;
-                std::future::pending::<()>().await;
+                messages
+                    .read_ahead_during(std::future::pending::<()>())
+                    .await;
             };
             let _ = tokio::time::timeout(delay, discarding).await;
         }
@@ -311,7 +313,7 @@ async fn refuse(
 
     messages.discard().await;
     if !delay.is_zero() {
-        tokio::time::sleep(delay).await;
+        messages.read_ahead_during(tokio::time::sleep(delay)).await;
     }
     Ok(GrpcResponseBody::status(status))
 }

@@ -181,9 +181,16 @@ impl<IO: AsyncRead + Unpin> AsyncRead for SlicedStream<IO> {
         let input = &buffer.filled()[earlier_bytes..];
         UNMEASURED_BYTES.set(UNMEASURED_BYTES.get() + input.len());
 
-        match self.control_frames.count(input) {
+        let frame_count = self.control_frames.count(input);
+        if self.control_frames.has_too_much_filler() {
+            return Poll::Ready(Err(io::Error::other(
+                "too much padding, or too many unknown frames",
+            )));
+        }
+
+        match frame_count {
             0 => Poll::Ready(Ok(())),
-            frame_count => Poll::Ready(admit_control_frames(frame_count)),
+            _ => Poll::Ready(admit_control_frames(frame_count)),
         }
     }
 }

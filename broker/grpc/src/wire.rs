@@ -20,6 +20,7 @@ use crate::budget::{ConnectionBudget, REVIEW_INTERVAL};
 use crate::layout::{self, DecodeError, GrpcRequest, MAX_DECODED_BYTES};
 use crate::message::{HeartbeatResponse, Status, TelemetryCommand, shorten_explanation};
 use crate::open_calls::{CALL_BYTES, CallCharge};
+use crate::read_ahead::ReadAhead;
 use crate::time_slice;
 
 /// A stream of telemetry commands that the broker sends to a client.
@@ -101,6 +102,8 @@ pub struct GrpcRequestStream {
     body: Incoming,
     /// Received bytes that have not been decoded yet.
     buffer: BytesMut,
+    /// Input that comes after `buffer` and before the rest of `body`.
+    read_ahead: Option<Box<ReadAhead>>,
     budget: Arc<ConnectionBudget>,
     /// The memory reservation for the latest message. Memory is reserved only for a message that
     /// does not arrive in one piece.
@@ -128,6 +131,7 @@ impl GrpcRequestStream {
             charge: budget.open_calls.charge(CALL_BYTES + excess_header_bytes),
             max_message_bytes: max_bytes,
             buffer: BytesMut::new(),
+            read_ahead: None,
             budget,
             memory: None,
             decoded_memory: DecodeReservation::default(),
@@ -151,14 +155,39 @@ impl GrpcRequestStream {
         self.decoded_memory = DecodeReservation::default();
     }
 
+    /// Runs `work` to its end, and meanwhile keeps reading the request. Use this for every wait
+    /// between two messages, because input that stays in HTTP/2 is not charged to the budget.
+    ///
+    /// If there is no room for the input, it is discarded, and [`Self::next`] fails when it gets
+    /// there.
+    pub async fn read_ahead_during<F: Future>(&mut self, work: F) -> F::Output {
+        let budget = &*self.budget;
+        let body = &mut self.body;
+        let read_ahead = self
+            .read_ahead
+            .get_or_insert_with(|| Box::new(ReadAhead::new(budget)));
+
+        let mut work = std::pin::pin!(work);
+        tokio::select! {
+            biased;
+            output = &mut work => output,
+            () = read_ahead.fill(body, budget) => work.await,
+        }
+    }
+
     /// Reserves memory for the decoded form of a message, and decodes the message.
     async fn decode<M: GrpcRequest>(&mut self, encoded: Bytes) -> Result<M, GrpcError> {
         let decoded_bytes = layout::decoded_bytes::<M>(&encoded)?;
         if decoded_bytes > SMALL_BYTES {
-            let reservation = Box::pin(self.budget.reserve_decoded(decoded_bytes)).await;
+            let reservation = Box::pin(self.reserve_decoded(decoded_bytes)).await;
             self.decoded_memory = reservation.ok_or_else(no_memory)?;
         }
         Ok(M::decode(encoded).map_err(DecodeError::Malformed)?)
+    }
+
+    async fn reserve_decoded(&mut self, bytes: usize) -> Option<DecodeReservation> {
+        let budget = Arc::clone(&self.budget);
+        self.read_ahead_during(budget.reserve_decoded(bytes)).await
     }
 
     /// Returns the next message without decoding it, or `None` at the end of the request.
@@ -187,23 +216,45 @@ impl GrpcRequestStream {
 
     /// Appends a frame to the buffer. Returns false at the end of the request.
     async fn read_frame(&mut self) -> Result<bool, GrpcError> {
+        if self.read_ahead.is_some() && self.append_read_ahead()? {
+            return Ok(true);
+        }
+
         match self.body.frame().await {
             Some(Ok(frame)) => {
                 if let Some(data) = frame.data_ref() {
-                    // Once the prefix has arrived, the buffer grows only with reserved memory.
-                    let is_unreserved = self.buffer.len() < PREFIX_BYTES;
-                    self.buffer.extend_from_slice(data);
-                    if is_unreserved {
-                        let unreserved_bytes = self.buffer.len().min(SMALL_BYTES);
-                        self.charge
-                            .resize(CALL_BYTES + self.excess_header_bytes + unreserved_bytes);
-                    }
+                    self.append(data);
                 }
                 Ok(true)
             }
             Some(Err(error)) => Err(GrpcError::internal(error.to_string())),
             None if self.buffer.is_empty() => Ok(false),
             None => Err(GrpcError::internal("the request ends within a message")),
+        }
+    }
+
+    /// Appends a part of the input that was read ahead to the buffer. Returns false if none is left.
+    #[cold]
+    fn append_read_ahead(&mut self) -> Result<bool, GrpcError> {
+        self.read_ahead.take_if(|read_ahead| read_ahead.is_empty());
+        let Some(read_ahead) = self.read_ahead.as_deref_mut() else {
+            return Ok(false);
+        };
+
+        let data = read_ahead.take().ok_or_else(no_memory)?;
+        self.append(&data);
+        Ok(true)
+    }
+
+    #[inline]
+    fn append(&mut self, data: &[u8]) {
+        // Once the prefix has arrived, the buffer grows only with reserved memory.
+        let is_unreserved = self.buffer.len() < PREFIX_BYTES;
+        self.buffer.extend_from_slice(data);
+        if is_unreserved {
+            let unreserved_bytes = self.buffer.len().min(SMALL_BYTES);
+            self.charge
+                .resize(CALL_BYTES + self.excess_header_bytes + unreserved_bytes);
         }
     }
 

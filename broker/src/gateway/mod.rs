@@ -953,7 +953,7 @@ impl grpc::MessagingService for GrpcGateway {
 
         let (command_sender, queued_commands) = mpsc::channel(MAX_QUEUED_COMMANDS);
 
-        // The channel for replies has no buffer, so the next report is read only after the client
+        // The channel for replies has no buffer, so the next report is served only after the client
         // has taken the previous reply.
         let (mut reply_sender, replies) = mpsc::channel(0);
         session.attach(command_sender.clone());
@@ -969,10 +969,9 @@ impl grpc::MessagingService for GrpcGateway {
                 };
                 drop(report);
 
-                let negotiated = self
-                    .negotiate_settings(&session, &caller, settings)
-                    .await
-                    .map_err(refuse);
+                // The box keeps this task small while it waits for the next report.
+                let negotiation = Box::pin(self.negotiate_settings(&session, &caller, settings));
+                let negotiated = reports.read_ahead_during(negotiation).await.map_err(refuse);
                 let is_refused = negotiated.is_err();
                 let reply = negotiated.map(|settings| TelemetryCommand {
                     status: Some(Status::ok()),
@@ -983,7 +982,8 @@ impl grpc::MessagingService for GrpcGateway {
                 // Release the memory before sending the reply. Otherwise a client that reads no
                 // replies would hold memory that other calls are waiting for.
                 reports.release_memory();
-                if reply_sender.send(reply).await.is_err() || is_refused {
+                let send_result = reports.read_ahead_during(reply_sender.send(reply)).await;
+                if send_result.is_err() || is_refused {
                     break;
                 }
             }
