@@ -25,7 +25,8 @@ use runtime::sync::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, Sleep, sleep};
 
-use crate::open_calls::OpenCalls;
+use crate::open_calls::{ChargedBody, OpenCalls};
+use crate::wire::{self, GrpcHttpResponse, GrpcResponseBody};
 
 /// A value that a protected connection holds until it ends, such as a permit of its user.
 pub type GrpcConnectionProtection = Box<dyn Send + Sync>;
@@ -177,9 +178,35 @@ impl ConnectionBudget {
         Some(self.memory().decoded_requests.reserve(bytes).await.into())
     }
 
+    /// Charges a response to the budget until the peer has read it.
+    ///
+    /// A long unary response is already encoded, so it cannot wait for memory. It is charged at
+    /// once, or replaced with an error if the pool is overdrawn.
+    #[inline]
+    pub(crate) fn charge_response(
+        &self,
+        mut response: GrpcHttpResponse,
+    ) -> hyper::Response<ChargedBody<AccountedBody<GrpcResponseBody>>> {
+        let mut may_be_long = response.body().may_be_long();
+        if may_be_long
+            && matches!(response.body(), GrpcResponseBody::Single(_))
+            && self.memory().responses.is_overdrawn()
+        {
+            response = GrpcResponseBody::failed(&wire::no_memory());
+            may_be_long = false;
+        }
+
+        let mut accounted_response = response.map(|body| self.account_for(may_be_long, body));
+        if may_be_long {
+            accounted_response.body_mut().charge_unary_message();
+        }
+        self.open_calls
+            .charge_response(accounted_response, may_be_long)
+    }
+
     /// Wraps a response body. If `may_be_long` is set, the body's chunks are counted in the memory
     /// budget, and [`Self::poll_stalled`] monitors whether the peer reads them.
-    pub(crate) fn account_for<B>(&self, may_be_long: bool, body: B) -> AccountedBody<B> {
+    fn account_for<B>(&self, may_be_long: bool, body: B) -> AccountedBody<B> {
         let memory_tracker = may_be_long.then(|| {
             let sent_bytes = Arc::default();
             let mut responses = self.monitored_responses.lock();
@@ -196,6 +223,7 @@ impl ConnectionBudget {
                 sent_bytes,
                 chunk_remainder: Bytes::new(),
                 backpressure_sleep: None,
+                is_fully_charged: false,
             }
         });
 
@@ -257,17 +285,33 @@ pub(crate) struct AccountedBody<B> {
     memory_tracker: Option<ResponseTracker>,
 }
 
+impl AccountedBody<GrpcResponseBody> {
+    /// If this is a long unary response, charges its message now.
+    fn charge_unary_message(&mut self) {
+        if let Some(tracker) = &mut self.memory_tracker
+            && let GrpcResponseBody::Single(unsent_message) = &mut self.body
+            && let Some(message) = unsent_message.take()
+        {
+            tracker.chunk_remainder = tracker.charge_chunk(message);
+            tracker.is_fully_charged = true;
+        }
+    }
+}
+
 struct ResponseTracker {
     pool: MemoryPool,
     sent_bytes: Arc<SentBytesCounter>,
     /// The part of the current chunk that has not been handed to HTTP/2 yet.
     chunk_remainder: Bytes,
     backpressure_sleep: Option<Pin<Box<Sleep>>>,
+    /// Whether only the trailers follow the current chunk. They need no memory, and a pause before
+    /// them would hide a stalled peer.
+    is_fully_charged: bool,
 }
 
 impl ResponseTracker {
     fn poll_until_not_overdrawn(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        while self.pool.is_overdrawn() {
+        while !self.is_fully_charged && self.pool.is_overdrawn() {
             // The peer is not to blame for this pause. Pretend that it has read enough bytes, so
             // that it does not count as stalled.
             self.sent_bytes.store(memory::MIN_PROGRESS_BYTES, Relaxed);
@@ -455,5 +499,30 @@ mod tests {
         for call in waiting {
             assert!(matches!(call.now_or_never(), Some(Some(_))));
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_long_unary_response_is_charged_at_once_or_refused() {
+        let connection = connection();
+        let pool = &connection.memory().responses;
+        let respond = |length: usize| {
+            let body = GrpcResponseBody::Single(Some(Bytes::from(vec![0; length])));
+            connection.charge_response(GrpcHttpResponse::new(body))
+        };
+        let long_bytes = memory::SMALL_BYTES + 1;
+
+        let mut admitted_body = respond(long_bytes).into_body();
+        assert_eq!(pool.used(), long_bytes);
+
+        let _others = pool.charge(64 * MIB);
+        assert_eq!(respond(long_bytes).headers()["grpc-status"], "8");
+        assert!(respond(memory::SMALL_BYTES).headers().is_empty());
+
+        // The admitted response does not wait for the pool, neither for its data nor its trailers.
+        for is_data in [true, false] {
+            let frame = admitted_body.frame().now_or_never().flatten();
+            assert_eq!(frame.unwrap().unwrap().is_data(), is_data);
+        }
+        assert_eq!(pool.used(), 64 * MIB);
     }
 }

@@ -205,10 +205,7 @@ async fn serve_connection<
                 .await
                 .unwrap_or_else(|failure| GrpcResponseBody::failed(&failure));
 
-            // Count a long response in the memory budget until the peer has read it.
-            let may_be_long = response.body().may_be_long();
-            let response = response.map(|body| budget.account_for(may_be_long, body));
-            Ok::<_, Infallible>(budget.open_calls.charge_response(response, may_be_long))
+            Ok::<_, Infallible>(budget.charge_response(response))
         }
     });
 
