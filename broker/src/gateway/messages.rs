@@ -3,16 +3,15 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::io::Read;
 
 use broker_core::metadata::topic::Topic;
 use bytes::Bytes;
 use config::broker::BrokerConfig;
-use flate2::bufread::GzDecoder;
 use grpc::code;
 use grpc::message::{
     self, Message, SendResultEntry, Status, SystemProperties, Timestamp, encoding, message_type,
 };
+use protocol::compression::decompress_gzip;
 use protocol::message::{property, push_property, sys_flag};
 use protocol::placement::queue_of_key;
 use protocol::{lite, response_code};
@@ -232,16 +231,16 @@ fn decode_body(body: Bytes, body_encoding: i32, max_bytes: usize) -> Result<Byte
 }
 
 /// Decompresses a gzip body. If the body is larger than `max_bytes`, returns only its first
-/// `max_bytes + 1` bytes, so that the caller can reject it. Fails if the body is corrupted, or is
-/// longer than it declares.
+/// `max_bytes + 1` bytes, so that the caller can reject it. Fails if the body is corrupted, has too
+/// many blocks, or is longer than it declares.
 #[cold]
 fn inflate(body: &[u8], max_bytes: usize) -> Result<Bytes, Status> {
     // One byte more than a limit is enough to detect a body that exceeds it.
     let declared_bytes = declared_plain_bytes(body);
-    let read_limit = declared_bytes.min(max_bytes) as u64 + 1;
+    let read_limit = declared_bytes.min(max_bytes) + 1;
 
-    match read_at_most(GzDecoder::new(body), read_limit) {
-        Ok(plain_body) if plain_body.len() <= declared_bytes => Ok(plain_body),
+    match decompress_gzip(body, read_limit) {
+        Ok(plain_body) if plain_body.len() <= declared_bytes => Ok(plain_body.into()),
         _ => Err(Status::new(
             code::MESSAGE_CORRUPTED,
             "the body of the message cannot be decompressed",
@@ -486,12 +485,6 @@ fn has_control_char(text: &str) -> bool {
         .bytes()
         .fold(true, |so_far, byte| so_far & matches!(byte, b' '..=b'~'));
     !is_printable_ascii && text.chars().any(char::is_control)
-}
-
-fn read_at_most(reader: impl Read, max_bytes: u64) -> std::io::Result<Bytes> {
-    let mut body = Vec::new();
-    reader.take(max_bytes).read_to_end(&mut body)?;
-    Ok(body.into())
 }
 
 pub(super) fn check_lite_topic(config: &BrokerConfig, name: &str) -> Result<(), Status> {
@@ -758,6 +751,19 @@ mod tests {
 
         let refusal = inflate(&body, 1_000).unwrap_err();
         assert_eq!(refusal.code, code::MESSAGE_CORRUPTED);
+    }
+
+    #[test]
+    fn a_short_compressed_body_may_have_only_a_few_blocks() {
+        for (block_count, is_accepted) in [(1, true), (20, false)] {
+            let mut gzip = GzEncoder::new(Vec::new(), Compression::default());
+            for _ in 0..block_count {
+                gzip.write_all(b"text").unwrap();
+                gzip.flush().unwrap();
+            }
+            let body = gzip.finish().unwrap();
+            assert_eq!(inflate(&body, 1_000).is_ok(), is_accepted);
+        }
     }
 
     #[test]
