@@ -17,7 +17,8 @@ use smallvec::SmallVec;
 
 use super::attributes;
 use super::handler::{
-    ExtFieldGetters, RequestError, RequestHandlerResult, body, invalid, ok, ok_json, page,
+    ExtFieldGetters, RequestError, RequestHandlerResult, body, invalid, keep_last_per_name, ok,
+    ok_json, page,
 };
 use super::topics::{confirm_deletion, delete_topics};
 use super::users::check_quota_change;
@@ -106,14 +107,19 @@ pub(crate) fn update_and_create_subscription_group(
     ok()
 }
 
-/// UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST (225). Either all groups are changed or none.
+/// UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST (225). Either all groups are changed or none. If the
+/// list repeats a group, only its last entry takes effect.
 pub(crate) fn update_and_create_subscription_group_list(
     broker: &Arc<BrokerState>,
     _connection: &Arc<Connection>,
     principal: &Principal,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
-    let list: SubscriptionGroupList = body(request)?;
+    let mut list: SubscriptionGroupList = body(request)?;
+    keep_last_per_name(&mut list.group_config_list, |config| {
+        config.group_name.as_str()
+    });
+
     let groups: Vec<_> = list
         .group_config_list
         .into_iter()

@@ -1,5 +1,6 @@
 //! Responses of administrative requests, and access to a request's ext fields.
 
+use std::collections::BTreeSet;
 use std::str::FromStr;
 
 use protocol::body::DataVersion;
@@ -35,6 +36,17 @@ pub(crate) fn body<T: serde::de::DeserializeOwned>(
             request.code
         ))
     })
+}
+
+/// Removes each entry of a list of settings whose name occurs again later in the list.
+///
+/// The last entry would replace the earlier ones anyway. Processing an entry copies the stored
+/// settings of its topic or group, so a request must do that only once for each name.
+pub(super) fn keep_last_per_name<T>(entries: &mut Vec<T>, name_of: impl Fn(&T) -> &str) {
+    let mut names = BTreeSet::new();
+    entries.reverse();
+    entries.retain(|entry| names.insert(name_of(entry).to_owned()));
+    entries.reverse();
 }
 
 /// Access to ext fields by name. A missing field is an error only for the getters of required

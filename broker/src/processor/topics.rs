@@ -1,6 +1,5 @@
 //! Requests that create, change, delete and list topics (upstream `AdminBrokerProcessor`).
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use broker_core::BrokerState;
@@ -18,7 +17,8 @@ use remoting::Connection;
 
 use super::attributes;
 use super::handler::{
-    ExtFieldGetters, RequestError, RequestHandlerResult, body, invalid, ok, ok_json, ok_keyed, page,
+    ExtFieldGetters, RequestError, RequestHandlerResult, body, invalid, keep_last_per_name, ok,
+    ok_json, ok_keyed, page,
 };
 use super::users::{check_quota_change, has_super_user_rights};
 use crate::authorization::Principal;
@@ -150,7 +150,7 @@ fn create_or_change(
 }
 
 /// UPDATE_AND_CREATE_TOPIC_LIST (18): creates or updates several topics. Either all of them are
-/// changed or none.
+/// changed or none. If the list repeats a topic, only its last entry takes effect.
 pub(crate) fn update_and_create_topic_list(
     broker: &Arc<BrokerState>,
     _connection: &Arc<Connection>,
@@ -158,6 +158,10 @@ pub(crate) fn update_and_create_topic_list(
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let mut list: CreateTopicListRequestBody = body(request)?;
+    keep_last_per_name(&mut list.topic_config_list, |config| {
+        config.topic_name.as_str()
+    });
+
     let names = list
         .topic_config_list
         .iter()
@@ -195,17 +199,9 @@ pub(crate) fn update_and_create_topic_list(
         broker.admit_topic(principal.ordinary_user(), &config.topic_name)?;
     }
 
-    // The list may repeat a topic. Admit the topic's queues only once, for its largest entry.
-    let mut queue_counts: BTreeMap<&str, i32> = BTreeMap::new();
     for config in &list.topic_config_list {
-        let queue_count = queue_counts.entry(&config.topic_name).or_default();
-        *queue_count = config
-            .read_queue_nums
-            .max(config.write_queue_nums)
-            .max(*queue_count);
-    }
-    for (name, queue_count) in queue_counts {
-        broker.admit_queues(principal.ordinary_user(), name, queue_count)?;
+        let queue_count = config.read_queue_nums.max(config.write_queue_nums);
+        broker.admit_queues(principal.ordinary_user(), &config.topic_name, queue_count)?;
     }
 
     broker

@@ -423,3 +423,28 @@ async fn delayed_messages_cannot_use_up_the_light_queues_later() {
     rig.assert_share_is_used_up([send("%LMQ%new", delay)]).await;
     rig.broker.shutdown().await;
 }
+
+#[apply(simulated_test!)]
+async fn only_the_last_entry_for_a_name_in_a_list_is_processed() {
+    let rig = SharedBroker::with_small_tables(None).await;
+    // The first entry of each list would fail if it were applied to the stored attributes.
+    let topics = json!({"topicConfigList": [
+        {"topicName": "T", "attributes": {"-reserve.time": ""}},
+        {"topicName": "T", "readQueueNums": 2},
+    ]});
+    let groups = json!({"groupConfigList": [
+        {"groupName": "G", "attributes": {"-priority.factor": ""}},
+        {"groupName": "G", "retryMaxTimes": 2},
+    ]});
+    for request in [
+        with_json(code::UPDATE_AND_CREATE_TOPIC_LIST, &topics),
+        with_json(code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST, &groups),
+    ] {
+        rig.assert_served("noisy", request).await;
+    }
+
+    let metadata = &rig.broker.state.metadata;
+    assert_eq!(metadata.topics.get("T").unwrap().config.read_queue_nums, 2);
+    assert_eq!(metadata.groups.find("G").unwrap().retry_max_times, 2);
+    rig.broker.shutdown().await;
+}
