@@ -20,6 +20,7 @@ use super::handler::{
     ExtFieldGetters, RequestError, RequestHandlerResult, body, invalid, keep_last_per_name, ok,
     ok_json, page,
 };
+use super::settings_size::check_settings_size;
 use super::topics::{confirm_deletion, delete_topics};
 use super::users::check_quota_change;
 use crate::authorization::{
@@ -45,6 +46,7 @@ fn validate_group_config(
     let current_attributes = current.as_ref().map(|group| group.attributes.clone());
     let changes = attributes::changes(&config.attributes);
     config.attributes = attributes::alter(attributes::of_groups, current_attributes, &changes)?;
+    check_settings_size(principal, current.as_deref(), &config)?;
     check_quota(
         broker,
         request,

@@ -31,6 +31,7 @@ mod routes;
 mod runtime_info;
 mod send_back;
 mod send_message;
+mod settings_size;
 mod slave_sync;
 mod throttled_sends;
 mod topics;

@@ -20,6 +20,7 @@ use super::handler::{
     ExtFieldGetters, RequestError, RequestHandlerResult, body, invalid, keep_last_per_name, ok,
     ok_json, ok_keyed, page,
 };
+use super::settings_size::check_settings_size;
 use super::users::{check_quota_change, has_super_user_rights};
 use crate::authorization::Principal;
 use crate::placement;
@@ -128,7 +129,7 @@ fn create_or_change(
         )?,
     };
     add_defaults(broker, &mut config, has_super_user_rights(broker, request));
-    validate_config(&config).map_err(|error| invalid(error.to_string()))?;
+    check_config(broker, principal, &config)?;
     check_quota(broker, request, name, Some(&config))?;
     broker.admit_topic(principal.ordinary_user(), name)?;
     let queue_count = config.read_queue_nums.max(config.write_queue_nums);
@@ -194,7 +195,7 @@ pub(crate) fn update_and_create_topic_list(
         config.mapping_detail = mapping_of(broker, &config.topic_name);
 
         add_defaults(broker, config, is_super_user);
-        validate_config(config).map_err(|error| invalid(error.to_string()))?;
+        check_config(broker, principal, config)?;
         check_quota(broker, request, &config.topic_name, Some(config))?;
         broker.admit_topic(principal.ordinary_user(), &config.topic_name)?;
     }
@@ -225,6 +226,19 @@ fn add_defaults(broker: &BrokerState, config: &mut TopicConfig, is_super_user: b
 
     let checks_types = broker.node.config().enable_topic_message_type_check;
     set_default_placement(old_topic.as_ref().map(|t| &t.config), config, checks_types);
+}
+
+/// Checks that the complete new settings of a topic are valid, and not too large for `principal`.
+fn check_config(
+    broker: &BrokerState,
+    principal: &Principal,
+    config: &TopicConfig,
+) -> Result<(), RequestError> {
+    validate_config(config).map_err(|error| invalid(error.to_string()))?;
+
+    let old_topic = broker.metadata.topics.get(&config.topic_name);
+    let old_config = old_topic.as_ref().map(|topic| &topic.config);
+    check_settings_size(principal, old_config, config)
 }
 
 /// Rejects an update or deletion that changes the topic's quota, unless the sender may change

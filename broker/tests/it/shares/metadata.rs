@@ -448,3 +448,38 @@ async fn only_the_last_entry_for_a_name_in_a_list_is_processed() {
     assert_eq!(metadata.groups.find("G").unwrap().retry_max_times, 2);
     rig.broker.shutdown().await;
 }
+
+#[apply(simulated_test!)]
+async fn only_an_administrator_can_store_large_settings() {
+    let rig = SharedBroker::with_small_tables(None).await;
+    let group =
+        |config: serde_json::Value| with_json(code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, &config);
+    let padded_number = "0".repeat(5_000);
+    let with_attribute =
+        |key: &str| create("T").with_ext("attributes", format!("+{key}={padded_number}"));
+
+    let delays = vec![1_000; 64];
+    let policy = json!({"type": "CUSTOMIZED", "customizedRetryPolicy": {"next": delays}});
+    let usual_group = group(json!({"groupName": "G", "groupRetryPolicy": policy}));
+    rig.assert_served("noisy", usual_group).await;
+    rig.assert_served("noisy", with_attribute("reserve.time"))
+        .await;
+
+    // These objects are short as text, but large once they are decoded.
+    let objects = vec![json!({"a": 0}); 20];
+    for request in [
+        group(json!({"groupName": "G", "groupRetryPolicy": objects})),
+        group(json!({"groupName": "H", "subscriptionDataSet": objects})),
+        // This attribute is too large only together with the stored one.
+        with_attribute(protocol::lite::EXPIRATION),
+    ] {
+        let response = rig.client("noisy").call(request.clone()).await;
+        let remark = response.remark.as_deref().unwrap_or_default();
+        assert!(remark.contains("settings are too large"), "{response:?}");
+
+        // Once the settings are stored, an ordinary user may keep them.
+        rig.assert_served("chief", request.clone()).await;
+        rig.assert_served("noisy", request).await;
+    }
+    rig.broker.shutdown().await;
+}
