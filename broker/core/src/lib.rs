@@ -27,6 +27,7 @@ pub mod replication;
 pub mod retry_topics;
 pub mod send_backlog;
 pub mod service;
+mod shared_flush;
 pub mod shared_limit;
 pub mod state;
 pub mod state_log;

@@ -49,6 +49,7 @@ use crate::replication::ha_client::SharedHaClientStatus;
 use crate::replication::metadata_sync::MetadataSyncState;
 use crate::replication::replicas::SlaveReplicaSet;
 use crate::send_backlog::SendBacklogs;
+use crate::shared_flush::SharedFlush;
 use crate::shared_limit::SharedLimit;
 use crate::state_log::StateLog;
 use crate::transaction::HalfMessageTable;
@@ -222,9 +223,8 @@ pub struct BrokerState {
     pub event_loop: EventLoop,
     /// The threads that are blocked until the log is written.
     write_waiters: WriteWaiters,
-    /// Lets [`Self::publish_metadata`] use one thread at a time. More threads would only wait for
-    /// the lock of the state log.
-    metadata_flush_turn: Arc<tokio::sync::Mutex<()>>,
+    /// The callers of [`Self::publish_metadata`] that wait for their changes to be appended.
+    metadata_flush: SharedFlush<Result<u64, DurabilityWaitError>>,
 }
 
 /// Topics, groups, offsets and users.
@@ -498,7 +498,7 @@ impl BrokerState {
             pools: SlowRequestResourcePools::new(),
             event_loop: EventLoop::default(),
             write_waiters: WriteWaiters::default(),
-            metadata_flush_turn: Arc::default(),
+            metadata_flush: SharedFlush::new(),
         };
         state.apply_user_caps();
         state
@@ -589,11 +589,18 @@ impl BrokerState {
             // Sends and heartbeats use this level. They must not wait for administrative requests,
             // so the task does not run in the pool `admin_requests`.
             MetadataAckLevel::Appended => {
-                let turn = Arc::clone(&self.metadata_flush_turn).lock_owned().await;
-                runtime::task::spawn_blocking(move || {
-                    let _turn = turn;
-                    let _ = sender.send(state.state_log.flush_metadata().map_err(Into::into));
-                });
+                let is_first_waiter = self.metadata_flush.join(sender);
+                if is_first_waiter {
+                    runtime::task::spawn_blocking(move || {
+                        let flush = || {
+                            state
+                                .state_log
+                                .flush_metadata()
+                                .map_err(DurabilityWaitError::from)
+                        };
+                        state.metadata_flush.run(flush);
+                    });
+                }
             }
             MetadataAckLevel::Durable(before) => {
                 // If the pool rejects the task, `sender` is dropped, and the caller gets
