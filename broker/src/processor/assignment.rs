@@ -10,6 +10,7 @@ use protocol::body::{
     MessageModel, MessageQueue, MessageQueueAssignment, QueryAssignmentRequestBody,
     QueryAssignmentResponseBody, SetMessageRequestModeRequestBody, TopicRouteData,
 };
+use protocol::command::shorten_remark;
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 use protocol::{RemotingCommand, response_code};
 
@@ -294,7 +295,7 @@ pub(crate) fn set_message_request_mode(
     if ![POP, PULL].contains(&&*setting.mode) {
         return Err(invalid(format!(
             "the mode is {POP} or {PULL}, not {:?}",
-            setting.mode
+            shorten_remark(&setting.mode)
         )));
     }
 

@@ -21,7 +21,7 @@ use broker_core::quota::ConnectionQuotaPermits;
 use bytes::{Bytes, BytesMut};
 use config::broker::BrokerConfig;
 use protocol::body::BatchAckMessageRequestBody;
-use protocol::command::OwnedCorrelationFields;
+use protocol::command::{OwnedCorrelationFields, shorten_remark};
 use protocol::header::{
     AckMessageRequestHeader, ChangeInvisibleTimeRequestHeader, ChangeInvisibleTimeResponseHeader,
     NotificationRequestHeader, NotificationResponseHeader, PeekMessageRequestHeader,
@@ -791,7 +791,8 @@ impl SingleLeaseFields {
         }
         let handle = parsed_handle.map_err(|_| {
             RequestError::system_error(format!(
-                "{receipt_handle:?} is not the handle of a popped message"
+                "{:?} is not the handle of a popped message",
+                shorten_remark(&receipt_handle)
             ))
         })?;
 
@@ -888,7 +889,8 @@ fn read_batch_acks(
             _ => PopSourceTopicKind::Topic,
         };
         let bitmap = STANDARD.decode(&ack.bit_set).map_err(|_| {
-            RequestError::system_error(format!("{:?} is no set of bits in base64", ack.bit_set))
+            let excerpt = shorten_remark(&ack.bit_set);
+            RequestError::system_error(format!("{excerpt:?} is no set of bits in base64"))
         })?;
         let is_set = |index: &usize| bitmap[index / 8] & (1 << (index % 8)) != 0;
 

@@ -24,7 +24,10 @@ pub const MAX_REMARK_BYTES: usize = 2 * 1024;
 
 /// Shortens a remark to [`MAX_REMARK_BYTES`]. The middle is left out, because the explanation may
 /// come before or after the quoted text.
-fn shorten_remark(remark: &str) -> Cow<'_, str> {
+///
+/// Also apply this function to a client's value before formatting it with `{:?}`. Escaping is slow,
+/// and the remark has no room for the part that is left out.
+pub fn shorten_remark(remark: &str) -> Cow<'_, str> {
     const ELLIPSIS: &str = "...";
     const PART_BYTES: usize = (MAX_REMARK_BYTES - ELLIPSIS.len()) / 2;
     if remark.len() <= MAX_REMARK_BYTES {

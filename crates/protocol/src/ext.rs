@@ -7,6 +7,8 @@ use serde::de::value::MapDeserializer;
 use serde::de::{self, DeserializeOwned, IntoDeserializer, Visitor};
 use serde::{Serialize, forward_to_deserialize_any};
 
+use crate::command::shorten_remark;
+
 /// The custom header of a frame. All values are strings. The fields are sorted by name, so that
 /// equal headers have equal bytes.
 pub type ExtFields = BTreeMap<String, String>;
@@ -21,7 +23,7 @@ pub enum CustomHeaderError {
         field: String,
     },
     /// A value does not parse as the type of its field.
-    #[error("the custom field <{field}> has the invalid value {value:?}")]
+    #[error("the custom field <{field}> has the invalid value {:?}", shorten_remark(.value))]
     Invalid {
         /// Name of the ext field.
         field: String,

@@ -329,6 +329,19 @@ fn a_missing_field_is_reported_with_upstreams_error_text() {
 }
 
 #[test]
+fn a_long_invalid_value_is_shortened_before_it_is_quoted() {
+    let limit = crate::command::MAX_REMARK_BYTES;
+    let error = CustomHeaderError::Invalid {
+        field: "queueId".to_owned(),
+        value: "x".repeat(4 * limit),
+    };
+
+    let message = error.to_string();
+    assert!(message.len() < 2 * limit);
+    assert!(message.contains("x...x"));
+}
+
+#[test]
 fn responses_use_the_requested_serialize_type() {
     for kind in [SerializeType::Json, SerializeType::RocketMq] {
         let mut out = BytesMut::new();
