@@ -614,7 +614,7 @@ impl GrpcGateway {
             handle.into(),
             change,
             &mut encoder,
-        );
+        )?;
         self.store_leases(&mut encoder).await?;
         batch.ok_or_else(expired_handle)
     }

@@ -5,6 +5,7 @@
 //! requests, and stores them in one log record before it responds.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 use std::time::Duration;
 
 use broker_core::BrokerState;
@@ -292,6 +293,9 @@ fn bits_to_release(
 }
 
 /// Changes the invisible time of a message at a consumer's request; see [`set_expiry`].
+///
+/// Fails if the change needs another batch, and the limit on batches has no room for it. The
+/// message then keeps its lease.
 pub(crate) fn change_invisible_time(
     broker: &BrokerState,
     request: &Authorized<ConsumeAuthorizationRequest<'_>>,
@@ -299,7 +303,7 @@ pub(crate) fn change_invisible_time(
     message: PoppedMessageId,
     time: InvisibleTimeChange,
     encoder: &mut PopLeaseRecordEncoder,
-) -> Option<PopBatchId> {
+) -> Result<Option<PopBatchId>, RequestError> {
     let (topic, message) = locate(broker, request, lite_topic, message);
     let leased = PoppedMessageRef {
         group: &request.group,
@@ -308,7 +312,38 @@ pub(crate) fn change_invisible_time(
         batch: message.batch,
         offset: message.offset,
     };
-    set_expiry(broker, &leased, time, encoder)
+
+    if exceeds_batch_limit(broker, &leased, request.principal().user()) {
+        let remark = "too many popped messages are not acknowledged";
+        return Err(RequestError::new(response_code::SYSTEM_BUSY, remark));
+    }
+    Ok(set_expiry(broker, &leased, time, encoder))
+}
+
+/// Whether changing the message's lease would split off a batch for which there is no room. If
+/// there is room, the new batch is deducted from the share that the leases count toward.
+fn exceeds_batch_limit(
+    broker: &BrokerState,
+    leased: &PoppedMessageRef<'_>,
+    requesting_user: Option<&str>,
+) -> bool {
+    let Some(topic_leases) = broker.pop_leases.find(leased.group, leased.topic) else {
+        return false;
+    };
+    let Some(mut lease_queues) = topic_leases.lock() else {
+        return false;
+    };
+    let leases = lease_queues.queues.get(&leased.queue);
+    if !leases.is_some_and(|leases| leases.would_split(leased.batch, leased.offset)) {
+        return false;
+    }
+
+    // Leases that were loaded from the log have no user until the next pop.
+    if lease_queues.user.is_none() {
+        lease_queues.user = requesting_user.map(Arc::from);
+    }
+    let batch_limit = &broker.pop_leases.batch_limit;
+    !batch_limit.admit_split(lease_queues.user.as_ref())
 }
 
 /// Makes a message's lease expire after `time`, counted from now. Returns the pop batch to which

@@ -975,7 +975,7 @@ impl LeaseRequest {
                 time_change,
                 revive_queue_id,
             } => {
-                let new_batch = leases::change_invisible_time(
+                let change_result = leases::change_invisible_time(
                     broker,
                     &owner.consumer,
                     owner.lite_topic.as_deref(),
@@ -983,6 +983,14 @@ impl LeaseRequest {
                     *time_change,
                     writer,
                 );
+                let new_batch = match change_result {
+                    Ok(new_batch) => new_batch,
+                    Err(error) => {
+                        let code = request_code::CHANGE_MESSAGE_INVISIBLETIME;
+                        let refusal = lease_refusal(code, error).reply_to(reply);
+                        return SendAckPayload::Frame(Box::new(refusal.to_frame().freeze()));
+                    }
+                };
 
                 // The consumer builds its new receipt handle from this header. Changing the
                 // invisible time has moved the message to `new_batch`, so the header carries the

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use broker::BrokerConfig;
 use broker_core::metadata::topic::LEASE_TOPIC;
+use broker_core::pop::batch_limit::PopBatchCounts;
 use config::broker::BrokerRole;
 use harness::{
     AdjustableClock, RecordingClient, TIMEOUT, TestBroker, apply, eventually, name_server, request,
@@ -1342,5 +1343,34 @@ async fn a_topic_with_many_queues_is_searched_in_slices_that_miss_no_queue() {
     }
     let popped_count = pop(&rig.admin, "G", "32", "0").await.len();
     assert!((1..3).contains(&popped_count), "{popped_count}");
+    rig.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn changing_the_invisible_time_splits_no_batch_above_the_batch_limit() {
+    let rig = rig(&Arc::default()).await;
+    for body in ["0", "1"] {
+        rig.admin.produce("T", 0, body, "").await;
+    }
+    let popped = pop(&rig.admin, "G", "2", LONG).await;
+    assert_eq!(bodies(&popped), ["0", "1"]);
+
+    let limit = &rig.broker.state.pop_leases.batch_limit;
+    limit.set_max_batches(0);
+    let mut counts = PopBatchCounts::default();
+    counts.add(None, 1);
+    limit.update(&counts);
+
+    let extend_second = || {
+        request(code::CHANGE_MESSAGE_INVISIBLETIME, &change("G", &popped[1]))
+            .with_ext("invisibleTime", "120000")
+    };
+    let refusal = rig.admin.send(extend_second()).await;
+    assert_eq!(refusal.code, response_code::SYSTEM_BUSY);
+
+    // The last message of a batch needs no additional batch.
+    acknowledge(&rig.admin, "G", &popped[0]).await;
+    assert!(rig.admin.send(extend_second()).await.is_success());
+    assert_eq!(committed(&rig, "G", "0").await, "1");
     rig.stop().await;
 }

@@ -1,5 +1,6 @@
 //! Limits the popped batches that have not been acknowledged yet, in total and for each user. The
 //! batches are counted only periodically, so consumers can exceed the limit between two counts.
+//! Batches that are split off need no new messages, so they are deducted from a share at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -45,6 +46,10 @@ struct PopBatchLimitState {
     user_cap: usize,
     is_full: bool,
     users_over_share: BTreeSet<Arc<str>>,
+    /// How many batches each user may split off until the next count.
+    splits_left_by_user: BTreeMap<Arc<str>, usize>,
+    /// The share of a user who had no batches at the latest count.
+    new_user_share: usize,
 }
 
 impl Default for PopBatchLimit {
@@ -54,6 +59,8 @@ impl Default for PopBatchLimit {
             user_cap: usize::MAX,
             is_full: false,
             users_over_share: BTreeSet::new(),
+            splits_left_by_user: BTreeMap::new(),
+            new_user_share: user_share(MAX_BATCHES, 0),
         }))
     }
 }
@@ -63,6 +70,25 @@ impl PopBatchLimit {
     pub fn has_room(&self, user: Option<&str>) -> bool {
         let state = self.0.read();
         !state.is_full && user.is_none_or(|user| !state.users_over_share.contains(user))
+    }
+
+    /// Deducts one batch from the share of `user`, who wants to split a message off its batch.
+    /// Returns false if there is no room for another batch.
+    pub fn admit_split(&self, user: Option<&Arc<str>>) -> bool {
+        let mut state = self.0.write();
+        if state.is_full {
+            return false;
+        }
+        let Some(user) = user else {
+            return true;
+        };
+
+        let new_user_share = state.new_user_share.min(state.user_cap);
+        let entry = state.splits_left_by_user.entry(Arc::clone(user));
+        let splits_left = entry.or_insert(new_user_share);
+        let has_room = *splits_left > 0;
+        *splits_left = splits_left.saturating_sub(1);
+        has_room
     }
 
     /// Replaces the limit, so that a test can reach it. The next [`Self::update`] applies it.
@@ -87,11 +113,17 @@ impl PopBatchLimit {
             );
         }
         state.is_full = is_full;
+        state.new_user_share = user_share(state.max_batches, counts.total);
+        state.splits_left_by_user.clear();
 
         let previous_users = std::mem::take(&mut state.users_over_share);
         for (user, &batches) in &counts.by_user {
-            let share = user_share(state.max_batches, counts.total - batches);
-            if batches <= share.min(state.user_cap) {
+            let share = user_share(state.max_batches, counts.total - batches).min(state.user_cap);
+            let splits_left = share.saturating_sub(batches);
+            state
+                .splits_left_by_user
+                .insert(Arc::clone(user), splits_left);
+            if batches <= share {
                 continue;
             }
             if !is_full && !previous_users.contains(user) {
@@ -109,6 +141,23 @@ impl PopBatchLimit {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn split_batches_count_toward_a_share_before_the_next_count() {
+        let limit = PopBatchLimit::default();
+        limit.set_max_batches(100);
+        let user: Arc<str> = "a".into();
+        let mut counts = PopBatchCounts::default();
+        counts.add(Some(&user), 73);
+        limit.update(&counts);
+
+        let admissions = [(); 3].map(|()| limit.admit_split(Some(&user)));
+        assert_eq!(admissions, [true, true, false]);
+        assert!(limit.admit_split(Some(&"b".into())));
+
+        limit.update(&counts);
+        assert!(limit.admit_split(Some(&user)));
+    }
 
     #[test]
     fn a_user_over_its_share_is_stopped_before_the_others() {

@@ -350,6 +350,15 @@ impl QueuePopLeases {
         })
     }
 
+    /// Whether [`Self::extend`] would increase the number of batches. It does so unless the message
+    /// is the last unacknowledged one of its batch.
+    pub fn would_split(&self, id: PopBatchId, offset: i64) -> bool {
+        self.batches.get(&id).is_some_and(|batch| {
+            let is_leased = batch.bit_of_offset(id.start_offset, offset).is_some();
+            is_leased && batch.unacked_bits.count_ones() > 1
+        })
+    }
+
     /// Returns the changes that make the lease of the message at `offset` expire at `until`.
     ///
     /// The message moves from the batch `id` into a new batch of its own, whose id is derived from
