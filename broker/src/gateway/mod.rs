@@ -57,6 +57,7 @@ use crate::connection_shares::ConnectionShares;
 use crate::context::BrokerContext;
 use crate::forward::{GroupLinkPool, GroupLinks};
 use crate::processor::client_manage::MAX_NAME_BYTES;
+use crate::processor::spawn_request_task;
 use crate::request_error::RequestError;
 
 /// The most calls that one connection may have in flight.
@@ -960,7 +961,9 @@ impl grpc::MessagingService for GrpcGateway {
 
         // Reply to each report of settings, until the client disconnects or its settings are
         // refused.
-        runtime::task::spawn(async move {
+        let event_loop = self.broker.event_loop.clone();
+        let time_share = caller.principal.memory(&self.broker).time_share;
+        spawn_request_task(&event_loop, time_share, async move {
             while let Ok(Some(mut report)) = reports.next::<TelemetryCommand>().await {
                 // The client also sends its responses to the broker's commands on this stream.
                 // Ignore them: only settings matter.

@@ -1459,10 +1459,7 @@ fn may_match(
         max_bytes: usize::MAX,
         filter: request.filter.as_filter(),
     };
-    match broker
-        .store
-        .get_message(None, &store_request, &mut BytesMut::new())
-    {
+    match broker.store.probe_message(&store_request) {
         NonBlockingGetOutcome::Done(result) => {
             let has_more = result.next_begin_offset < result.max_offset;
             result.status != GetMessageStatus::NoMatchedMessage || has_more

@@ -565,7 +565,6 @@ fn dispatch(
             let state = Arc::clone(broker);
             let client_connection = Arc::clone(connection);
             let time_share = principal.memory(broker).time_share;
-            let body_bytes = command.body.len();
 
             // A reply message (in request-reply messaging) may be forwarded to another master. That
             // master may require a user even while this broker does not. So for a reply message,
@@ -578,7 +577,7 @@ fn dispatch(
             };
             let reply_key = request.reply_key();
 
-            spawn_request_task(&broker.event_loop, time_share, body_bytes, async move {
+            spawn_request_task(&broker.event_loop, time_share, async move {
                 let serving = forbid_blocking(serve_async(state, principal, command));
                 let response = strip_namespace(serving.await);
                 drop(reservation);
@@ -589,16 +588,14 @@ fn dispatch(
     }
 }
 
-/// Starts the task of a request whose body has `body_bytes`. A long body, such as a list of queues
-/// to lock, takes long to serve. Its task therefore runs on the event loop, where it counts toward
-/// the time share of its user.
-fn spawn_request_task(
+/// Starts the task of a request. Even a short request can take long to serve, so the task of an
+/// ordinary user runs on the event loop, where it counts toward the time share of that user.
+pub(crate) fn spawn_request_task(
     event_loop: &EventLoop,
     time_share: TimeShare,
-    body_bytes: usize,
     task: impl Future<Output = ()> + Send + 'static,
 ) {
-    if body_bytes > SMALL_BYTES && time_share != TimeShare::UNLIMITED {
+    if time_share != TimeShare::UNLIMITED {
         event_loop.spawn_in_share(time_share, task);
     } else {
         runtime::task::spawn(task);
@@ -863,13 +860,14 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_the_task_of_a_long_request_runs_in_the_time_share_of_its_user() {
+    async fn every_task_of_an_ordinary_user_runs_in_its_time_share() {
         let event_loop = EventLoop::default();
-        for body_bytes in [SMALL_BYTES, SMALL_BYTES + 1] {
+        for (time_share, is_limited) in [(TimeShare::unique(), true), (TimeShare::UNLIMITED, false)]
+        {
             let (sender, is_on_event_loop) = tokio::sync::oneshot::channel();
             let task = async move { sender.send(EventLoop::is_current()).unwrap() };
-            spawn_request_task(&event_loop, TimeShare::unique(), body_bytes, task);
-            assert_eq!(is_on_event_loop.await, Ok(body_bytes > SMALL_BYTES));
+            spawn_request_task(&event_loop, time_share, task);
+            assert_eq!(is_on_event_loop.await, Ok(is_limited));
         }
     }
 }

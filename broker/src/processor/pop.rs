@@ -37,7 +37,9 @@ use tokio::time::Instant;
 
 use super::deferred::{self, DeferredResponseContext};
 use super::handler::{RequestError, RequestHandlerResult};
-use super::{BACKPRESSURE_PAUSE, MIN_REQUEST_WEIGHT, RemotingConnectionState, queue_load};
+use super::{
+    BACKPRESSURE_PAUSE, MIN_REQUEST_WEIGHT, RemotingConnectionState, queue_load, spawn_request_task,
+};
 use crate::authorization::{Authorized, Principal};
 use crate::cold_queues::require_loaded;
 use crate::pop::consume_request::ConsumeAuthorizationRequest;
@@ -135,11 +137,13 @@ pub(super) fn pop(
         | PopAttemptOutcome::NeedsQueues
         | PopAttemptOutcome::NeedsDisk(_)
         | PopAttemptOutcome::NeedsMemory(_) => {
+            let event_loop = &broker.event_loop;
+            let time_share = principal.memory(broker).time_share;
             let broker = Arc::clone(broker);
             let connection = Arc::clone(connection);
             let deadline = reply_context.received_at + poll_time;
             let namespace = request.namespace().cloned();
-            runtime::task::spawn(async move {
+            spawn_request_task(event_loop, time_share, async move {
                 let pop_request = Arc::new(pop_request);
                 let namespace = namespace.as_ref();
                 wait_and_respond(
@@ -594,9 +598,11 @@ pub(super) fn change_leases(
         return connection.defer_request(BACKPRESSURE_PAUSE);
     };
 
+    let event_loop = &broker.event_loop;
+    let time_share = principal.memory(broker).time_share;
     let broker = Arc::clone(broker);
     let connection = Arc::clone(connection);
-    runtime::task::spawn(async move {
+    spawn_request_task(event_loop, time_share, async move {
         let _reservation = reservation;
         leases::wait_until_loaded(&broker).await;
 

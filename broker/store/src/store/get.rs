@@ -214,11 +214,22 @@ impl MessageStore {
         out: &mut BytesMut,
     ) -> NonBlockingGetOutcome {
         let queue = queue.filter(|queue| !queue.is_light_queue && !queue.is_deleted());
-        let outcome = UNITS.with_borrow_mut(|units| self.get(queue, request, out, None, units));
+        let outcome = UNITS.with_borrow_mut(|units| {
+            self.get(queue, request, ReadPurpose::Deliver, out, None, units)
+        });
         if let NonBlockingGetOutcome::Done(result) = &outcome {
             self.count_get(result);
         }
         outcome
+    }
+
+    /// Returns the outcome that [`MessageStore::get_message`] would have, without the records. A
+    /// record is copied only if the filter cannot be applied in place.
+    pub fn probe_message(&self, request: &GetMessageRequest<'_>) -> NonBlockingGetOutcome {
+        let mut scratch = BytesMut::new();
+        UNITS.with_borrow_mut(|units| {
+            self.get(None, request, ReadPurpose::Probe, &mut scratch, None, units)
+        })
     }
 
     /// Like [`MessageStore::get_message`], but also reads from disk and blocks.
@@ -229,7 +240,14 @@ impl MessageStore {
     ) -> GetMessageResult {
         runtime::blocking::debug_assert_may_block();
         let mut buffer = self.cold_read_buffers.acquire();
-        let outcome = self.get(None, request, out, Some(&mut buffer), &mut Vec::new());
+        let outcome = self.get(
+            None,
+            request,
+            ReadPurpose::Deliver,
+            out,
+            Some(&mut buffer),
+            &mut Vec::new(),
+        );
         drop(buffer);
 
         let result = match outcome {
@@ -315,6 +333,7 @@ impl MessageStore {
         &self,
         known_queue: Option<&Arc<ConsumeQueue>>,
         request: &GetMessageRequest<'_>,
+        purpose: ReadPurpose,
         out: &mut BytesMut,
         cold_buffer: Option<&mut ColdReadBuffer>,
         units: &mut Vec<CqUnit>,
@@ -369,7 +388,7 @@ impl MessageStore {
 
         let output_start = out.len();
         let may_block = cold_buffer.is_some();
-        let mut scan = QueueScan::new(self, &queue, request, min, max, may_block);
+        let mut scan = QueueScan::new(self, &queue, request, purpose, min, max, may_block);
         let stop_reason = scan.run(cold_buffer, units, out).break_value();
         scan.finish(stop_reason, output_start, out)
     }
@@ -384,6 +403,14 @@ impl MessageStore {
         self.disk
             .drop_page_cache(&segment.file, from - segment.base_offset, to - from);
     }
+}
+
+/// Whether the caller of a read needs the matching records.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ReadPurpose {
+    Deliver,
+    /// The caller only wants to know whether there are any.
+    Probe,
 }
 
 /// Why a [`QueueScan`] stopped early, before it reached the end of the queue or its limit of units.
@@ -426,6 +453,7 @@ struct QueueScan<'a> {
     store: &'a MessageStore,
     queue: &'a ConsumeQueue,
     request: &'a GetMessageRequest<'a>,
+    purpose: ReadPurpose,
     limits: TransferLimits,
     /// Whether this read may block to read files.
     may_block: bool,
@@ -457,6 +485,7 @@ impl<'a> QueueScan<'a> {
         store: &'a MessageStore,
         queue: &'a ConsumeQueue,
         request: &'a GetMessageRequest<'a>,
+        purpose: ReadPurpose,
         min_offset: i64,
         max_offset: i64,
         may_block: bool,
@@ -495,6 +524,7 @@ impl<'a> QueueScan<'a> {
             store,
             queue,
             request,
+            purpose,
             limits: TransferLimits::new(&store.dynamic_config, request),
             may_block,
             filters_by_properties,
@@ -716,7 +746,9 @@ impl<'a> QueueScan<'a> {
             if verdict != FilterVerdict::OverBudget {
                 verdict = self.filter_in_place(piece, unit);
             }
-            if matches!(verdict, FilterVerdict::Matched | FilterVerdict::NotApplied) {
+            let is_delivered =
+                verdict == FilterVerdict::Matched && self.purpose == ReadPurpose::Deliver;
+            if is_delivered || verdict == FilterVerdict::NotApplied {
                 out.extend_from_slice(piece);
             }
         });
