@@ -3,6 +3,8 @@
 //! messages in flight. Each client has a *ready list* of lite topics that may have messages for it
 //! ([`broker_core::lite`]). A pop examines only the lite topics in that list.
 
+use std::sync::Arc;
+
 use broker_core::BrokerState;
 use broker_core::lite::LiteClientKey;
 use broker_core::metadata::topic::Topic;
@@ -101,7 +103,12 @@ pub(super) fn attempt(
             break;
         }
         let Some(lite_topic) = subscriptions.take_ready(client_key) else {
-            outcome_if_empty = PopAttemptOutcome::NoMessages;
+            // The next attempt continues an unfinished scan, which may find more lite topics.
+            let is_scan_due = client.subscribes_all_lite_topics
+                && subscriptions.is_scan_due(client_key.parent_topic, client_key.group);
+            if !is_scan_due {
+                outcome_if_empty = PopAttemptOutcome::NoMessages;
+            }
             break;
         };
         // Skip a lite topic that this call has already served. A second `pop_queue` would use the
@@ -172,9 +179,9 @@ pub(super) fn attempt(
 /// Registers the client's pop. If the pop cannot proceed, the returned error is the outcome of this
 /// pop attempt.
 ///
-/// A wildcard group subscribes to all lite topics. At the first pop of such a group, the broker
-/// scans for lite topics that have a backlog, and adds them to the ready list. The scan reads from
-/// disk.
+/// A wildcard group subscribes to all lite topics. At the first pop of such a group, and after its
+/// ready list has overflowed, the broker scans for lite topics that have a backlog, and adds them
+/// to the ready list. The scan reads from disk.
 #[inline]
 fn begin_pop(
     broker: &BrokerState,
@@ -225,8 +232,8 @@ pub(super) fn check_offset_limit(
     Ok(())
 }
 
-/// Finds the lite topics in which a wildcard group has a backlog, and marks them as ready. Blocks
-/// the thread.
+/// Finds the next lite topics in which a wildcard group has a backlog, and marks them as ready.
+/// Blocks the thread.
 fn mark_backlogs_ready(
     broker: &BrokerState,
     LiteClientKey {
@@ -235,15 +242,26 @@ fn mark_backlogs_ready(
         ..
     }: LiteClientKey<'_>,
 ) {
-    if !broker.lite_subscriptions.begin_scan(parent_topic, group) {
-        return;
-    }
-    for (queue, info) in broker.store.light_queue_pages(parent_topic).flatten() {
-        let committed = broker.metadata.offsets.query(group, &queue, 0);
-        if committed.unwrap_or(0) < info.max_offset {
-            broker.wake_consumers(&queue, group);
+    let read_page = |cursor: usize, limit: usize| {
+        let (page, next_cursor) =
+            broker
+                .store
+                .light_queue_page_with_limit(parent_topic, cursor, limit);
+
+        let mut names: Vec<Arc<str>> = Vec::new();
+        for (queue, info) in page {
+            let committed = broker.metadata.offsets.query(group, &queue, 0);
+            if committed.unwrap_or(0) < info.max_offset
+                && let Some((_, name)) = lite::parse_queue_name(&queue)
+            {
+                names.push(name.into());
+            }
         }
-    }
+        (names, next_cursor)
+    };
+
+    let subscriptions = &broker.lite_subscriptions;
+    subscriptions.continue_scan(parent_topic, group, &broker.suspended_polls, read_page);
 }
 
 /// Pops one batch from `queue`, the queue of a lite topic, into `builder`. The batch gets a

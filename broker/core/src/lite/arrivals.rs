@@ -136,7 +136,7 @@ impl ReadyMarking {
         self.group = group.clone();
         self.client_ids = members.subscriber_ids(name).iter().cloned().collect();
         if let Some(wildcard) = &mut members.wildcard_ready_topics
-            && wildcard.ready.insert(name)
+            && wildcard.mark_ready(name)
         {
             suspended_polls.wake_pop(&waiting_name(parent, ""), group);
         }

@@ -16,13 +16,15 @@
 //! list *before* checking the topic.
 //!
 //! If a topic with new messages has very many subscribers, it is added to their ready lists a
-//! little later, to a few lists at a time.
+//! little later, to a few lists at a time. The ready list of a wildcard group is bounded, so a lite
+//! topic may instead wait for a scan to add it.
 
 mod arrivals;
 mod subscribers;
 #[cfg(test)]
 mod tests;
 mod usage;
+mod wildcard;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound;
@@ -38,6 +40,7 @@ use store::{Clock, DispatchedMessage, StepBudget};
 use self::arrivals::DeferredLiteArrivals;
 use self::subscribers::{LiteSubscribers, NO_SUBSCRIBERS};
 use self::usage::{LiteClientUsage, LiteUsageByUser};
+use self::wildcard::WildcardReadyLiteTopics;
 use crate::fair_share::{UserCaps, user_share};
 use crate::longpolling::{ARRIVAL_STEPS, PullRequestHoldService};
 
@@ -238,6 +241,10 @@ impl ReadyLiteTopics {
         !self.this_round.contains(name) && self.next_round.insert(Arc::clone(name))
     }
 
+    fn contains(&self, name: &str) -> bool {
+        self.this_round.contains(name) || self.next_round.contains(name)
+    }
+
     fn remove(&mut self, name: &str) {
         self.this_round.remove(name);
         self.next_round.remove(name);
@@ -339,16 +346,6 @@ impl LiteClientState {
     }
 }
 
-/// The ready list that the clients of a wildcard group share. Such a group consumes all lite topics
-/// of its parent topic.
-#[derive(Debug, Default)]
-struct WildcardReadyLiteTopics {
-    ready: ReadyLiteTopics,
-    /// Whether a pop has begun the initial scan. That scan adds the lite topics that already had
-    /// messages when this list was created.
-    has_begun_initial_scan: bool,
-}
-
 #[derive(Debug, Default)]
 struct LiteConsumerGroup {
     clients: BTreeMap<Arc<str>, LiteClientState>,
@@ -363,7 +360,7 @@ impl LiteConsumerGroup {
     /// `wake` gets an empty id.
     fn mark_ready(&mut self, name: &str, mut wake: impl FnMut(&str)) {
         if let Some(wildcard) = &mut self.wildcard_ready_topics
-            && wildcard.ready.insert(&name.into())
+            && wildcard.mark_ready(name)
         {
             wake("");
         }
@@ -1039,7 +1036,7 @@ impl LiteSubscriptionTable {
                     // `subscribed_topics` to mark. Instead, make the group's next pop scan again
                     // for lite topics that have messages.
                     if let Some(wildcard) = &mut group_state.wildcard_ready_topics {
-                        wildcard.has_begun_initial_scan = false;
+                        wildcard.request_scan();
                     }
 
                     let is_wildcard = group_state.wildcard_ready_topics.is_some();
@@ -1053,9 +1050,8 @@ impl LiteSubscriptionTable {
     /// are marked as *ready*, which means that they may have messages.
     ///
     /// `is_wildcard` says whether the client's group is a *wildcard group*, which consumes all lite
-    /// topics of the parent topic. Such a group must scan once for lite topics with messages.
-    /// Returns true if that scan has not begun yet. The caller should then call
-    /// [`Self::begin_scan`].
+    /// topics of the parent topic. Such a group must scan for lite topics with messages. Returns
+    /// true if a step of that scan is due. The caller should then call [`Self::continue_scan`].
     ///
     /// If `attempt_id` is the same as in the client's previous pop, the client did not receive the
     /// previous response. The lite topics of that response then become ready again.
@@ -1095,29 +1091,13 @@ impl LiteSubscriptionTable {
             // change, so create or drop that list to match `is_wildcard`.
             let needs_scan = if is_wildcard {
                 let ready_topics = group.wildcard_ready_topics.get_or_insert_default();
-                !ready_topics.has_begun_initial_scan
+                ready_topics.is_scan_due()
             } else {
                 group.wildcard_ready_topics = None;
                 false
             };
             Ok(needs_scan)
         })
-    }
-
-    /// Claims the initial scan of a wildcard group. If this returns true, the caller must do the
-    /// scan: it must mark as ready all lite topics that already have messages for the group. A
-    /// later message marks its lite topic as ready in the usual way.
-    pub fn begin_scan(&self, parent: &str, group: &str) -> bool {
-        let mut table = self.table.lock();
-        let wildcard = table
-            .group_mut(parent, group)
-            .and_then(|members| members.wildcard_ready_topics.as_mut());
-        let Some(wildcard) = wildcard else {
-            return false;
-        };
-        let is_first_scan = !wildcard.has_begun_initial_scan;
-        wildcard.has_begun_initial_scan = true;
-        is_first_scan
     }
 
     /// Takes the next lite topic that may have messages for the client.
@@ -1158,18 +1138,21 @@ impl LiteSubscriptionTable {
         }
     }
 
-    /// Wakes a suspended pop of the client, if the client's ready list is not empty.
+    /// Wakes a suspended pop of the client, if its ready list is not empty or a scan is due.
     pub fn wake_if_ready(&self, key: LiteClientKey<'_>, suspended_polls: &PullRequestHoldService) {
         let table = self.table.lock();
         let Some(group) = table.group(key.parent_topic, key.group) else {
             return;
         };
 
-        let ready = match &group.wildcard_ready_topics {
-            Some(wildcard) => Some(&wildcard.ready),
-            None => group.clients.get(key.client_id).map(|client| &client.ready),
+        let has_work = match &group.wildcard_ready_topics {
+            Some(wildcard) => wildcard.has_work(),
+            None => group
+                .clients
+                .get(key.client_id)
+                .is_some_and(|client| client.ready.len() > 0),
         };
-        if ready.is_some_and(|ready| ready.len() > 0) {
+        if has_work {
             suspended_polls.wake_pop(
                 &key.waiting_name(group.wildcard_ready_topics.is_some()),
                 key.group,

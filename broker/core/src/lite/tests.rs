@@ -366,3 +366,38 @@ fn clients_are_removed_in_slices_that_visit_each_client_once() {
     table.remove_clients(|_, _| true);
     assert!(table.table.lock().groups_by_parent_topic.is_empty());
 }
+
+#[test]
+fn a_wildcard_ready_list_is_bounded_and_starves_no_lite_topic() {
+    let table = table();
+    let polls = PullRequestHoldService::default();
+    let capacity = wildcard::MAX_READY_TOPICS;
+    table.begin_pop(key("1"), None, true, "", 7).unwrap();
+    table.continue_scan("P", "G", &polls, |_, _| (Vec::new(), None));
+    assert!(!table.is_scan_due("P", "G"));
+
+    let names: Vec<Arc<str>> = (0..3 * capacity).map(|n| n.to_string().into()).collect();
+    for name in &names {
+        table.mark_ready("P", "G", name, &polls);
+    }
+
+    // Every lite topic keeps its backlog, and is marked again as soon as it has been served.
+    let mut served_topics = BTreeSet::new();
+    for _ in 0..4 * names.len() {
+        if table.begin_pop(key("1"), None, true, "", 7).unwrap() {
+            table.continue_scan("P", "G", &polls, |cursor, limit| {
+                let end = names.len().min(cursor + limit);
+                (
+                    names[cursor..end].to_vec(),
+                    (end < names.len()).then_some(end),
+                )
+            });
+        }
+        assert!(table.ready_len() <= capacity);
+
+        let name = table.take_ready(key("1")).unwrap();
+        table.mark_ready("P", "G", &name, &polls);
+        served_topics.insert(name);
+    }
+    assert_eq!(served_topics.len(), names.len());
+}

@@ -75,6 +75,16 @@ impl MessageStore {
             .page(parent, cursor, PAGE_QUEUES)
     }
 
+    /// Like [`Self::light_queue_page`], for a page of at most `limit` queues.
+    pub fn light_queue_page_with_limit(
+        &self,
+        parent: &str,
+        cursor: usize,
+        limit: usize,
+    ) -> (Vec<(String, LightQueueOffsetSummary)>, Option<usize>) {
+        self.queues.light_queue_index.page(parent, cursor, limit)
+    }
+
     /// Iterates over all [pages](Self::light_queue_page) of a parent's light queues. Each page is
     /// copied only when the iterator reaches it.
     pub fn light_queue_pages<'a>(
