@@ -273,7 +273,8 @@ impl SingleQueuePopContext<'_, '_> {
             - self.result_builder.message_count;
 
         for &(offset, reconsume_times) in messages.iter().take(room) {
-            if self.is_lite() && self.result_builder.is_full() {
+            // The remaining messages keep their leases, and are redelivered before any new message.
+            if self.result_builder.is_full() {
                 break;
             }
 

@@ -1374,3 +1374,41 @@ async fn changing_the_invisible_time_splits_no_batch_above_the_batch_limit() {
     assert_eq!(committed(&rig, "G", "0").await, "1");
     rig.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_ordered_redelivery_stops_at_the_byte_limit_and_keeps_the_order() {
+    let clock = Arc::new(AdjustableClock::default());
+    let rig = rig(&clock).await;
+    let body = "x".repeat(10_000);
+    for _ in 0..4 {
+        rig.admin.produce("T", 0, &body, "").await;
+    }
+    let pop_in_order = async |attempt: &str| {
+        let request = pop_request("G", "T", "3", LONG)
+            .with_ext("order", "true")
+            .with_ext("attemptId", attempt);
+        messages("G", &rig.admin.send(request).await)
+    };
+    assert_eq!(pop_in_order("a").await.len(), 3);
+    clock.set_forward(MINUTE);
+
+    // Under memory pressure, two of these messages fill a response.
+    let pool = &rig.broker.state.node.memory_or_whole(None).responses;
+    let mut reservations = Vec::new();
+    while !pool.is_under_pressure() {
+        reservations.push(pool.charge(64 << 10));
+    }
+    reservations.push(pool.charge(256 << 10));
+    let redelivered = pop_in_order("b").await;
+    drop(reservations);
+    let offsets: Vec<&str> = redelivered.iter().map(|m| &*m.offset).collect();
+    assert_eq!(offsets, ["0", "1"]);
+
+    for message in &redelivered {
+        acknowledge(&rig.admin, "G", message).await;
+    }
+    let rest = pop_in_order("c").await;
+    let deliveries: Vec<_> = rest.iter().map(|m| (&*m.offset, m.times)).collect();
+    assert_eq!(deliveries, [("2", 1), ("3", 0)]);
+    rig.stop().await;
+}
