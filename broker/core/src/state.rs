@@ -583,6 +583,20 @@ impl BrokerState {
         self: &Arc<Self>,
         level: MetadataAckLevel,
     ) -> Result<u64, DurabilityWaitError> {
+        self.publish_metadata_for(None, level).await
+    }
+
+    /// Like [`Self::publish_metadata`], but the wait counts toward the share that `user` has of the
+    /// threads for administrative requests.
+    ///
+    /// # Errors
+    ///
+    /// As [`Self::publish_metadata`], or if the user's share is used up.
+    pub async fn publish_metadata_for(
+        self: &Arc<Self>,
+        user: Option<&Arc<str>>,
+        level: MetadataAckLevel,
+    ) -> Result<u64, DurabilityWaitError> {
         let state = Arc::clone(self);
         let (sender, receiver) = oneshot::channel();
         match level {
@@ -605,7 +619,7 @@ impl BrokerState {
             MetadataAckLevel::Durable(before) => {
                 // If the pool rejects the task, `sender` is dropped, and the caller gets
                 // `Unconfirmed`.
-                let _ = self.pools.admin_requests.run(move || {
+                let _ = self.pools.admin_requests.run_for(user, move || {
                     let _ = sender.send(state.wait_metadata_durable(before));
                 });
             }

@@ -520,12 +520,12 @@ fn dispatch(
         RequestCodeHandler::Inline(serve) => {
             let response = strip_namespace(serve(broker, &command));
             let reply = reply_to(request, within_budget(connection, route, response));
-            respond_after_metadata(broker, connection, request, reply, ack_level, out);
+            respond_after_metadata(broker, sender, request, reply, ack_level, out);
         }
         RequestCodeHandler::InlineWithConnection(serve) => {
             let response = strip_namespace(serve(broker, connection, principal, &command));
             let reply = reply_to(request, response);
-            respond_after_metadata(broker, connection, request, reply, ack_level, out);
+            respond_after_metadata(broker, sender, request, reply, ack_level, out);
         }
         RequestCodeHandler::Blocking(serve) => {
             let state = Arc::clone(broker);
@@ -642,7 +642,7 @@ fn respond_inline(reply: &RemotingCommand, out: &mut BytesMut) {
 /// other reply is sent immediately.
 fn respond_after_metadata(
     broker: &Arc<BrokerState>,
-    connection: &Arc<Connection>,
+    (connection, principal): (&Arc<Connection>, &Principal),
     request: &RemotingRequestView<'_>,
     reply: RemotingCommand,
     level: Option<MetadataAckLevel>,
@@ -661,12 +661,14 @@ fn respond_after_metadata(
     }
 
     let reply_key = request.reply_key();
-    let broker = Arc::clone(broker);
+    let user = principal.user_name().cloned();
+    let time_share = principal.memory(broker).time_share;
+    let state = Arc::clone(broker);
     let connection = Arc::clone(connection);
-    runtime::task::spawn(async move {
+    spawn_request_task(&broker.event_loop, time_share, async move {
         // If publishing fails, the client gets an error only if the changes had to be durable.
         // Otherwise it still gets the successful reply.
-        match broker.publish_metadata(level).await {
+        match state.publish_metadata_for(user.as_ref(), level).await {
             Err(error) if must_be_durable => {
                 connection.send(&reply_to(&reply_key, Err(error.into())))
             }

@@ -274,6 +274,19 @@ async fn one_user_cannot_use_up_the_threads_or_the_queue_for_blocking_requests()
         assert_eq!(rig.client("noisy").call(request).await.code, SYSTEM_BUSY);
     }
 
+    // A change of a topic needs such a thread to wait until the change is durable.
+    let fields = [
+        ("topic", "T"),
+        ("readQueueNums", "2"),
+        ("writeQueueNums", "2"),
+        ("perm", "6"),
+    ];
+    for (user, is_confirmed) in [("quiet", true), ("noisy", false)] {
+        let change = request(code::UPDATE_AND_CREATE_TOPIC, &fields);
+        let response = rig.client(user).call(change).await;
+        assert_eq!(response.is_success(), is_confirmed, "{response:?}");
+    }
+
     drop(tasks);
     rig.broker.shutdown().await;
 }
