@@ -63,7 +63,9 @@ impl ReadAhead {
 
         self.bytes.extend_from_slice(data);
         self.charge.resize(self.bytes.capacity());
-        budget.admits_call()
+
+        // A short input, such as a client's response to a command, is kept even under pressure.
+        self.bytes.len() <= SMALL_BYTES || budget.admits_call()
     }
 
     fn discard(&mut self) {
