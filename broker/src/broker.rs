@@ -561,6 +561,7 @@ impl Broker {
             return;
         }
         let grace_deadline = Instant::now() + state.node.settings.shutdown_grace_period;
+        state.store.stop_waiting_for_disk();
 
         // Hand over the master's role first, so that clients find a successor when this broker
         // unregisters.

@@ -1398,7 +1398,7 @@ impl MessageStore {
 
     fn stop_threads(&self) {
         self.signals.stop.store(true, Ordering::Release);
-        self.monitored_disk.stop_retrying();
+        self.stop_waiting_for_disk();
         for signal in [
             &self.signals.write,
             &self.signals.flush,

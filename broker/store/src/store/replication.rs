@@ -52,10 +52,11 @@ impl MessageStore {
         }
 
         // Write out queues and index. If the disk is full, the data stays in memory.
-        ignore_disk_full(self.queues.write_dirty(self.tail_cache.min_offset()))?;
-        if let Some(index) = &self.index {
-            ignore_disk_full(index.write())?;
-        }
+        let queues_result = self.queues.write_dirty(self.tail_cache.min_offset());
+        let index_result = self.index.as_ref().map_or(Ok(()), IndexService::write);
+        let are_entries_written = queues_result.is_ok() && index_result.is_ok();
+        ignore_disk_full(queues_result)?;
+        ignore_disk_full(index_result)?;
 
         let _retrying = self.monitored_disk.retry_on(RetriedErrors::Device);
 
@@ -106,7 +107,13 @@ impl MessageStore {
         // may also have read removed records.
         self.truncation_count.fetch_add(1, Ordering::AcqRel);
 
-        self.reset_recovery_checkpoint(&mut checkpoint, last_record_position)
+        self.reset_recovery_checkpoint(&mut checkpoint, last_record_position, are_entries_written)
+    }
+
+    /// Makes a truncation that waits for a failing disk give up, now or later. The store then fails.
+    /// Call this before joining a thread that may truncate the log.
+    pub fn stop_waiting_for_disk(&self) {
+        self.monitored_disk.stop_retrying();
     }
 
     /// Fails the store after a truncation has left removed records in the log's files. If new
@@ -195,6 +202,7 @@ impl MessageStore {
         &self,
         checkpoint_writer: &mut CheckpointWriter,
         last_record_phy_offset: u64,
+        are_entries_written: bool,
     ) -> Result<(), StoreError> {
         // The truncation has changed the consume queue files, so no part of them is known to be
         // synced any more. So reset the three values that say how far these files are synced: the
@@ -205,15 +213,15 @@ impl MessageStore {
         recovery_checkpoint.dispatch_synced_phy_offset = 0;
         recovery_checkpoint.apache_checkpoint.logics_msg_timestamp = 0;
 
-        // Never raise the offset up to which the queue files are complete. If the disk is full, the
-        // newest queue entries are only in memory.
-        let complete_until = recovery_checkpoint
-            .dispatched_phy_offset
-            .min(self.confirm_offset());
-        recovery_checkpoint.dispatched_phy_offset = complete_until;
-        recovery_checkpoint.queue_table_end_phy_offset = complete_until;
-
-        // Describe the queues and the index as they are now. `u64::MAX` stands for an empty index.
+        // Describe the queues and the index as they are now. If some of their entries are only in
+        // memory, make the next start replay the whole log. `u64::MAX` stands for no record.
+        let (dispatched_phy_offset, last_record_phy_offset) = if are_entries_written {
+            (self.confirm_offset(), last_record_phy_offset)
+        } else {
+            (self.log.min_offset(), u64::MAX)
+        };
+        recovery_checkpoint.dispatched_phy_offset = dispatched_phy_offset;
+        recovery_checkpoint.queue_table_end_phy_offset = dispatched_phy_offset;
         recovery_checkpoint.last_record_phy_offset = last_record_phy_offset;
         recovery_checkpoint.queue_count = self.queues.count_on_disk() as u64;
         recovery_checkpoint.last_indexed_phy_offset = self

@@ -205,7 +205,10 @@ fn truncate_with_error(truncation: Truncation, failing_index: usize, errno: Errn
     };
     check(&store);
     crash(store);
-    check(&open());
+
+    let reopened_store = open();
+    assert!(!reopened_store.was_log_replaced(), "{case}");
+    check(&reopened_store);
     has_failed
 }
 
