@@ -25,8 +25,7 @@ use runtime::sync::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, Sleep, sleep};
 
-use crate::open_calls::{ChargedBody, OpenCalls};
-use crate::wire::{self, GrpcHttpResponse, GrpcResponseBody};
+use crate::open_calls::OpenCalls;
 
 /// A value that a protected connection holds until it ends, such as a permit of its user.
 pub type GrpcConnectionProtection = Box<dyn Send + Sync>;
@@ -178,35 +177,14 @@ impl ConnectionBudget {
         Some(self.memory().decoded_requests.reserve(bytes).await.into())
     }
 
-    /// Charges a response to the budget until the peer has read it.
-    ///
-    /// A long unary response is already encoded, so it cannot wait for memory. It is charged at
-    /// once, or replaced with an error if the pool is overdrawn.
-    #[inline]
-    pub(crate) fn charge_response(
-        &self,
-        mut response: GrpcHttpResponse,
-    ) -> hyper::Response<ChargedBody<AccountedBody<GrpcResponseBody>>> {
-        let mut may_be_long = response.body().may_be_long();
-        if may_be_long
-            && matches!(response.body(), GrpcResponseBody::Single(_))
-            && self.memory().responses.is_overdrawn()
-        {
-            response = GrpcResponseBody::failed(&wire::no_memory());
-            may_be_long = false;
-        }
-
-        let mut accounted_response = response.map(|body| self.account_for(may_be_long, body));
-        if may_be_long {
-            accounted_response.body_mut().charge_unary_message();
-        }
-        self.open_calls
-            .charge_response(accounted_response, may_be_long)
+    /// Whether unread responses hold so much memory that no long response may be added.
+    pub(crate) fn are_responses_overdrawn(&self) -> bool {
+        self.memory().responses.is_overdrawn()
     }
 
     /// Wraps a response body. If `may_be_long` is set, the body's chunks are counted in the memory
     /// budget, and [`Self::poll_stalled`] monitors whether the peer reads them.
-    fn account_for<B>(&self, may_be_long: bool, body: B) -> AccountedBody<B> {
+    pub(crate) fn account_for<B>(&self, may_be_long: bool, body: B) -> AccountedBody<B> {
         let memory_tracker = may_be_long.then(|| {
             let sent_bytes = Arc::default();
             let mut responses = self.monitored_responses.lock();
@@ -285,12 +263,15 @@ pub(crate) struct AccountedBody<B> {
     memory_tracker: Option<ResponseTracker>,
 }
 
-impl AccountedBody<GrpcResponseBody> {
-    /// If this is a long unary response, charges its message now.
-    fn charge_unary_message(&mut self) {
+impl<B> AccountedBody<B> {
+    /// Charges the only message of a long response now. `take_message` removes that message from
+    /// the inner body, or returns `None` if the body is of another kind.
+    pub(crate) fn charge_only_message(
+        &mut self,
+        take_message: impl FnOnce(&mut B) -> Option<Bytes>,
+    ) {
         if let Some(tracker) = &mut self.memory_tracker
-            && let GrpcResponseBody::Single(unsent_message) = &mut self.body
-            && let Some(message) = unsent_message.take()
+            && let Some(message) = take_message(&mut self.body)
         {
             tracker.chunk_remainder = tracker.charge_chunk(message);
             tracker.is_fully_charged = true;
@@ -411,6 +392,7 @@ mod tests {
     use http_body_util::{BodyExt as _, Full};
 
     use super::*;
+    use crate::wire::{GrpcHttpResponse, GrpcResponseBody, charge_response};
 
     const MIB: usize = 1 << 20;
 
@@ -507,7 +489,7 @@ mod tests {
         let pool = &connection.memory().responses;
         let respond = |length: usize| {
             let body = GrpcResponseBody::Single(Some(Bytes::from(vec![0; length])));
-            connection.charge_response(GrpcHttpResponse::new(body))
+            charge_response(&connection, GrpcHttpResponse::new(body))
         };
         let long_bytes = memory::SMALL_BYTES + 1;
 

@@ -205,7 +205,7 @@ async fn serve_connection<
                 .await
                 .unwrap_or_else(|failure| GrpcResponseBody::failed(&failure));
 
-            Ok::<_, Infallible>(budget.charge_response(response))
+            Ok::<_, Infallible>(wire::charge_response(&budget, response))
         }
     });
 

@@ -16,10 +16,10 @@ use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
 use memory::{DecodeReservation, MemoryReservation, SMALL_BYTES, STALL_TIMEOUT, SlowPeerDetector};
 use prost::Message;
 
-use crate::budget::{ConnectionBudget, REVIEW_INTERVAL};
+use crate::budget::{AccountedBody, ConnectionBudget, REVIEW_INTERVAL};
 use crate::layout::{self, DecodeError, GrpcRequest, MAX_DECODED_BYTES};
 use crate::message::{HeartbeatResponse, Status, TelemetryCommand, shorten_explanation};
-use crate::open_calls::{CALL_BYTES, CallCharge};
+use crate::open_calls::{CALL_BYTES, CallCharge, ChargedBody};
 use crate::read_ahead::ReadAhead;
 use crate::time_slice;
 
@@ -426,6 +426,34 @@ pub(crate) enum GrpcResponseBody {
 }
 
 pub(crate) type GrpcHttpResponse = hyper::Response<GrpcResponseBody>;
+
+/// Charges a response to the budget until the peer has read it.
+///
+/// A long unary response is already encoded, so it cannot wait for memory. It is charged at once,
+/// or replaced with an error if the pool is overdrawn.
+#[inline]
+pub(crate) fn charge_response(
+    budget: &ConnectionBudget,
+    mut response: GrpcHttpResponse,
+) -> hyper::Response<ChargedBody<AccountedBody<GrpcResponseBody>>> {
+    let mut may_be_long = response.body().may_be_long();
+    let is_unary = matches!(response.body(), GrpcResponseBody::Single(_));
+    if may_be_long && is_unary && budget.are_responses_overdrawn() {
+        response = GrpcResponseBody::failed(&no_memory());
+        may_be_long = false;
+    }
+
+    let mut accounted_response = response.map(|body| budget.account_for(may_be_long, body));
+    accounted_response
+        .body_mut()
+        .charge_only_message(|body| match body {
+            GrpcResponseBody::Single(message) => message.take(),
+            _ => None,
+        });
+    budget
+        .open_calls
+        .charge_response(accounted_response, may_be_long)
+}
 
 impl GrpcResponseBody {
     pub(crate) fn single(message: &impl Message) -> GrpcHttpResponse {

@@ -10,8 +10,8 @@ use protocol::body::{
     MessageModel, MessageQueue, MessageQueueAssignment, QueryAssignmentRequestBody,
     QueryAssignmentResponseBody, SetMessageRequestModeRequestBody, TopicRouteData,
 };
-use protocol::command::shorten_remark;
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
+use protocol::remark::shorten_remark;
 use protocol::{RemotingCommand, response_code};
 
 use super::handler::{RequestError, RequestHandlerResult, body, invalid, ok, ok_json, ok_text};

@@ -21,7 +21,7 @@ use broker_core::quota::ConnectionQuotaPermits;
 use bytes::{Bytes, BytesMut};
 use config::broker::BrokerConfig;
 use protocol::body::BatchAckMessageRequestBody;
-use protocol::command::{OwnedCorrelationFields, shorten_remark};
+use protocol::command::OwnedCorrelationFields;
 use protocol::header::{
     AckMessageRequestHeader, ChangeInvisibleTimeRequestHeader, ChangeInvisibleTimeResponseHeader,
     NotificationRequestHeader, NotificationResponseHeader, PeekMessageRequestHeader,
@@ -30,6 +30,7 @@ use protocol::header::{
 };
 use protocol::message::{MessageRecord, property, records, set_property};
 use protocol::namespace::Namespace;
+use protocol::remark::shorten_remark;
 use protocol::{RemotingCommand, json, request_code, response_code};
 use remoting::Connection;
 use remoting::server::RemotingRequestView;

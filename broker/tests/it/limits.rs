@@ -147,7 +147,7 @@ async fn a_request_has_a_limited_number_of_changes_and_of_logical_queues() {
 
 #[harness::apply(harness::simulated_test!)]
 async fn a_remark_quotes_only_a_part_of_a_long_field() {
-    use protocol::command::MAX_REMARK_BYTES;
+    use protocol::remark::MAX_REMARK_BYTES;
     use protocol::request_code::{GET_CONSUMER_RUNNING_INFO, GET_ROUTEINFO_BY_TOPIC};
 
     let directory = tempfile::tempdir().unwrap();

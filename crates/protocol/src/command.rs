@@ -13,31 +13,11 @@ use super::frame::{
     DecodeError, FLAG_ONEWAY, FLAG_RESPONSE, FixedHeaderFields, FrameHeaderWriter, MAX_BODY,
     SerializeType, split_frame,
 };
+use super::remark::shorten_remark;
 use super::{LanguageCode, RemotingHeaderView, VERSION, response_code};
 
 /// The maximum number of entries of a list in an ext field.
 pub const MAX_LIST_ENTRIES: usize = 10_000;
-
-/// The maximum length of a remark on the wire, in bytes. Remarks often quote the request. With this
-/// limit, an error response is small whatever the request contains.
-pub const MAX_REMARK_BYTES: usize = 2 * 1024;
-
-/// Shortens a remark to [`MAX_REMARK_BYTES`]. The middle is left out, because the explanation may
-/// come before or after the quoted text.
-///
-/// Also apply this function to a client's value before formatting it with `{:?}`. Escaping is slow,
-/// and the remark has no room for the part that is left out.
-pub fn shorten_remark(remark: &str) -> Cow<'_, str> {
-    const ELLIPSIS: &str = "...";
-    const PART_BYTES: usize = (MAX_REMARK_BYTES - ELLIPSIS.len()) / 2;
-    if remark.len() <= MAX_REMARK_BYTES {
-        return Cow::Borrowed(remark);
-    }
-
-    let start = &remark[..remark.floor_char_boundary(PART_BYTES)];
-    let end = &remark[remark.ceil_char_boundary(remark.len() - PART_BYTES)..];
-    Cow::Owned([start, ELLIPSIS, end].concat())
-}
 
 /// The ext fields of requests that hold a list, each with the separator of its entries.
 const LIST_FIELDS: [(&str, char); 9] = [
@@ -115,7 +95,8 @@ pub struct RemotingCommand {
     pub opaque: i32,
     /// Bit set of [`FLAG_RESPONSE`] and [`FLAG_ONEWAY`].
     pub flag: i32,
-    /// Free text, usually the reason for an error. At most [`MAX_REMARK_BYTES`] of it are sent.
+    /// Free text, usually the reason for an error. At most
+    /// [`MAX_REMARK_BYTES`](crate::remark::MAX_REMARK_BYTES) of it are sent.
     pub remark: Option<String>,
     /// The header fields that are specific to the request or response code, as strings.
     pub ext_fields: ExtFields,

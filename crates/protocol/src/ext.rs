@@ -7,7 +7,7 @@ use serde::de::value::MapDeserializer;
 use serde::de::{self, DeserializeOwned, IntoDeserializer, Visitor};
 use serde::{Serialize, forward_to_deserialize_any};
 
-use crate::command::shorten_remark;
+use crate::remark::shorten_remark;
 
 /// The custom header of a frame. All values are strings. The fields are sorted by name, so that
 /// equal headers have equal bytes.

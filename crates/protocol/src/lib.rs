@@ -32,6 +32,7 @@ pub mod placement;
 pub mod pull;
 pub mod quota;
 mod registration;
+pub mod remark;
 pub mod request_code;
 pub mod response_code;
 pub mod static_topic;

@@ -330,7 +330,7 @@ fn a_missing_field_is_reported_with_upstreams_error_text() {
 
 #[test]
 fn a_long_invalid_value_is_shortened_before_it_is_quoted() {
-    let limit = crate::command::MAX_REMARK_BYTES;
+    let limit = crate::remark::MAX_REMARK_BYTES;
     let error = CustomHeaderError::Invalid {
         field: "queueId".to_owned(),
         value: "x".repeat(4 * limit),

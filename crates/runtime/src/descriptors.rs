@@ -16,13 +16,14 @@ use std::error::Error;
 use std::fs::File;
 use std::io;
 use std::ops::Deref;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+use crate::descriptor_usage::DescriptorUsage;
 #[cfg(feature = "simulation")]
 use crate::simulation::scheduler::{current_process, is_simulated};
 
@@ -54,31 +55,15 @@ const LIMIT_PER_GUARANTEED_CLIENT: usize = 32;
 /// The pause before retrying an operation that found no free descriptor.
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The descriptors of one process that count toward the part for clients.
-#[derive(Debug)]
-pub(crate) struct DescriptorUsage {
-    pub(crate) long_lived_files: AtomicUsize,
-    client_permits: AtomicUsize,
-}
+/// The usage of the calling process, which may be a simulated one.
+fn current_usage() -> &'static DescriptorUsage {
+    static REAL_PROCESS: DescriptorUsage = DescriptorUsage::new();
 
-impl DescriptorUsage {
-    pub(crate) const fn new() -> Self {
-        Self {
-            long_lived_files: AtomicUsize::new(0),
-            client_permits: AtomicUsize::new(0),
-        }
+    #[cfg(feature = "simulation")]
+    if is_simulated() {
+        return current_process().descriptor_usage;
     }
-
-    /// The usage of the calling process, which may be a simulated one.
-    fn current() -> &'static Self {
-        static REAL_PROCESS: DescriptorUsage = DescriptorUsage::new();
-
-        #[cfg(feature = "simulation")]
-        if is_simulated() {
-            return current_process().descriptor_usage;
-        }
-        &REAL_PROCESS
-    }
+    &REAL_PROCESS
 }
 
 /// The soft limit on open files of the calling process, which may be a simulated one. `None` means
@@ -160,7 +145,7 @@ pub fn reserved_connections(requested: usize) -> usize {
 
 /// The number of descriptors that clients may use at present, on all ports together.
 pub fn client_limit() -> usize {
-    let long_lived_files = &DescriptorUsage::current().long_lived_files;
+    let long_lived_files = &current_usage().long_lived_files;
     DescriptorBudget::current().clients(long_lived_files.load(Ordering::Relaxed))
 }
 
@@ -182,7 +167,7 @@ impl ClientPermit {
     }
 
     fn acquire_within(budget: DescriptorBudget, overdraft: usize) -> Option<Self> {
-        let usage = DescriptorUsage::current();
+        let usage = current_usage();
         let limit = budget.clients(usage.long_lived_files.load(Ordering::Relaxed)) + overdraft;
 
         let add_one = |count| (count < limit).then_some(count + 1);
@@ -209,7 +194,7 @@ pub struct LongLivedFile {
 
 impl From<File> for LongLivedFile {
     fn from(file: File) -> Self {
-        let usage = DescriptorUsage::current();
+        let usage = current_usage();
         usage.long_lived_files.fetch_add(1, Ordering::Relaxed);
         Self { file, usage }
     }

@@ -6,6 +6,7 @@
 
 pub mod blocking;
 mod context;
+mod descriptor_usage;
 pub mod descriptors;
 #[cfg(feature = "tokio")]
 pub mod event_loop;

@@ -76,7 +76,8 @@ async fn one_user_cannot_use_up_the_uncommitted_bytes_with_transaction_commits()
     let starting = Broker::start_on_disk(settings, Arc::new(store::SystemClock), disk.clone());
     let broker = starting.await.unwrap();
     eventually("it leads", async || {
-        broker.ready().is_ok() && broker.state.node.is_master()
+        let has_root = broker.state.metadata.users.find("root").is_some();
+        has_root && broker.state.accepts_sends().is_ok()
     })
     .await;
 

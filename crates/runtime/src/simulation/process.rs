@@ -10,7 +10,7 @@ use std::task::Waker;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
-use crate::descriptors::DescriptorUsage;
+use crate::descriptor_usage::DescriptorUsage;
 
 /// A socket that is closed when its process is killed.
 pub(crate) trait ProcessSocket: Send + Sync {
