@@ -16,7 +16,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use hyper::body::{Body, Frame};
+use http_body::{Body, Frame};
 use memory::{
     DecodeReservation, MemoryBudget, MemoryPool, MemoryReservation, STALL_TIMEOUT, SlowPeerDetector,
 };
@@ -157,7 +157,7 @@ impl ConnectionBudget {
         }
 
         let _permit = self.waiting_call_permits.try_acquire().ok()?;
-        // While the call waits, HTTP/2 buffers up to one window of the client's data, so reserve
+        // While the call waits, it reads up to one window of the client's data ahead, so reserve
         // memory for that window too.
         let _window = self
             .memory()

@@ -12,6 +12,7 @@ mod control_frames;
 #[cfg(any(test, feature = "fuzz"))]
 #[doc(hidden)]
 pub mod fuzz;
+mod http2;
 mod layout;
 pub mod message;
 mod open_calls;

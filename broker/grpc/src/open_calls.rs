@@ -16,8 +16,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll};
 
 use bytes::{Buf, Bytes};
-use hyper::body::{Body, Frame};
-use hyper::header::HeaderValue;
+use http::HeaderValue;
+use http_body::{Body, Frame};
 use memory::{MemoryPool, MemoryReservation, SMALL_BYTES};
 use runtime::sync::Mutex;
 
@@ -76,9 +76,9 @@ impl OpenCalls {
     /// charged to the pool for responses instead, and only its overhead is charged here.
     pub(crate) fn charge_response<B>(
         self: &Arc<Self>,
-        mut response: hyper::Response<B>,
+        mut response: http::Response<B>,
         may_be_long: bool,
-    ) -> hyper::Response<ChargedBody<B>>
+    ) -> http::Response<ChargedBody<B>>
     where
         B: Body,
     {

@@ -2,18 +2,23 @@
 //!
 //! Input that is left in HTTP/2 is not charged to any pool, and each of its frames keeps the whole
 //! read buffer alive in which it arrived. So a waiting call copies its input into a charged buffer.
+//! That input still occupies the call's flow-control window, which limits it to [`CALL_WINDOW`].
 
-use bytes::Bytes;
-use http_body_util::BodyExt;
-use hyper::body::Body;
+use h2::RecvStream;
 use memory::SMALL_BYTES;
 
 use crate::budget::{CALL_WINDOW, ConnectionBudget};
+use crate::http2;
 use crate::open_calls::CallCharge;
 
-/// The most input that a waiting call keeps. Flow control would let a client send as much to a call
-/// that does not read.
-const MAX_READ_AHEAD_BYTES: usize = CALL_WINDOW as usize;
+/// How the memory for the input of a waiting call is accounted for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WindowMemory {
+    /// The wait itself holds a reservation for the whole window.
+    Reserved,
+    /// The input is charged to the connection as it arrives.
+    Unreserved,
+}
 
 /// The input that has arrived while a call was waiting.
 pub(crate) struct ReadAhead {
@@ -39,77 +44,108 @@ impl ReadAhead {
 
     /// Reads `body` to its end. Once there is no room for the input, all of it is discarded. This
     /// function is cancel safe.
-    pub(crate) async fn fill<B>(&mut self, body: &mut B, budget: &ConnectionBudget)
-    where
-        B: Body<Data = Bytes> + Unpin,
-    {
-        while let Some(result) = body.frame().await {
-            let Ok(frame) = result else {
-                self.discard();
+    pub(crate) async fn fill(
+        &mut self,
+        body: &mut RecvStream,
+        budget: &ConnectionBudget,
+        window_memory: WindowMemory,
+    ) {
+        while let Some(result) = http2::next_data(body).await {
+            let Ok(data) = result else {
+                self.discard(body);
                 return;
             };
-            if let Some(data) = frame.data_ref()
-                && !self.try_append(data, budget)
-            {
-                self.discard();
+            if self.has_lost_input {
+                http2::release(body, data.len());
+                continue;
+            }
+
+            self.append(&data);
+            if window_memory == WindowMemory::Unreserved && !self.try_charge(budget) {
+                self.discard(body);
             }
         }
     }
 
-    fn try_append(&mut self, data: &[u8], budget: &ConnectionBudget) -> bool {
-        if self.has_lost_input || self.bytes.len() + data.len() > MAX_READ_AHEAD_BYTES {
-            return false;
-        }
+    fn append(&mut self, data: &[u8]) {
+        // The window is a power of two, so the capacity never exceeds it.
+        let capacity = (self.bytes.len() + data.len()).next_power_of_two();
+        debug_assert!(capacity <= CALL_WINDOW as usize);
 
+        self.bytes.reserve_exact(capacity - self.bytes.len());
         self.bytes.extend_from_slice(data);
+    }
+
+    fn try_charge(&mut self, budget: &ConnectionBudget) -> bool {
         self.charge.resize(self.bytes.capacity());
 
         // A short input, such as a client's response to a command, is kept even under pressure.
         self.bytes.len() <= SMALL_BYTES || budget.admits_call()
     }
 
-    fn discard(&mut self) {
+    /// Drops the input, and opens the window again.
+    pub(crate) fn discard(&mut self, body: &mut RecvStream) {
+        http2::release(body, self.bytes.len());
         self.bytes = Vec::new();
         self.charge.resize(0);
         self.has_lost_input = true;
     }
 
-    /// Removes the oldest input, at most as much as one HTTP/2 frame holds. Returns `None` if input
-    /// was lost.
-    pub(crate) fn take(&mut self) -> Option<Vec<u8>> {
+    /// Removes the oldest input, at most as much as one HTTP/2 frame holds, and opens the window by
+    /// as much. Returns `None` if input was lost.
+    pub(crate) fn take(&mut self, body: &mut RecvStream) -> Option<Vec<u8>> {
         if self.has_lost_input {
             return None;
         }
+
+        // The wait has ended, so its reservation no longer covers the remaining input.
+        self.charge.resize(self.bytes.capacity());
+
         let length = self.bytes.len().min(SMALL_BYTES);
+        http2::release(body, length);
         Some(self.bytes.drain(..length).collect())
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use futures::FutureExt as _;
-    use http_body_util::Full;
     use memory::MemoryBudget;
 
     use super::*;
+    use crate::http2::tests::{TestCall, TestConnection, run_until_idle};
 
-    #[test]
-    fn the_input_of_a_waiting_call_is_charged_and_limited() {
+    const WINDOW_BYTES: usize = CALL_WINDOW as usize;
+
+    async fn receive(read_ahead: &mut ReadAhead, call: &mut TestCall, budget: &ConnectionBudget) {
+        run_until_idle(read_ahead.fill(&mut call.body, budget, WindowMemory::Unreserved)).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_input_of_a_waiting_call_is_charged_and_limited_by_its_window() {
         let memory = MemoryBudget::new(64 << 20);
         let budget = ConnectionBudget::new(memory.clone(), 0);
         budget.set_authenticated();
-        let receive = |read_ahead: &mut ReadAhead, length: usize| {
-            let mut body = Full::new(Bytes::from(vec![7; length]));
-            read_ahead.fill(&mut body, &budget).now_or_never().unwrap();
-        };
+        let mut connection = TestConnection::open().await;
+        let mut call = connection.start_call().await;
+        let input = vec![7; 8 * WINDOW_BYTES];
+        call.sender.send_data(input.into(), true).unwrap();
 
         let mut read_ahead = ReadAhead::new(&budget);
-        receive(&mut read_ahead, MAX_READ_AHEAD_BYTES);
-        assert_eq!(memory.long_polls.used(), MAX_READ_AHEAD_BYTES);
-        assert_eq!(read_ahead.take(), Some(vec![7; SMALL_BYTES]));
+        receive(&mut read_ahead, &mut call, &budget).await;
+        assert_eq!(read_ahead.bytes.len(), WINDOW_BYTES);
+        assert_eq!(memory.long_polls.used(), WINDOW_BYTES);
 
-        receive(&mut read_ahead, SMALL_BYTES + 1);
-        assert_eq!(read_ahead.take(), None);
+        // Taking input lets the client send as much again.
+        assert_eq!(read_ahead.take(&mut call.body), Some(vec![7; SMALL_BYTES]));
+        receive(&mut read_ahead, &mut call, &budget).await;
+        assert_eq!(read_ahead.bytes.len(), WINDOW_BYTES);
+
+        // Under pressure, the input is dropped, and the client can finish its request.
+        let _others = memory.long_polls.charge(16 << 20);
+        read_ahead.take(&mut call.body);
+        receive(&mut read_ahead, &mut call, &budget).await;
+        assert_eq!(read_ahead.take(&mut call.body), None);
+        assert!(call.body.is_end_stream());
         assert!(budget.open_calls.is_free());
     }
 }

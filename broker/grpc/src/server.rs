@@ -1,28 +1,27 @@
 //! Accepts connections and calls the [`MessagingService`].
 
-use std::convert::Infallible;
+use std::future::poll_fn;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
 use futures::stream::FuturesUnordered;
-use hyper::body::Incoming;
-use hyper::rt::Executor;
-use hyper::server::conn::http2;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
+use h2::RecvStream;
+use h2::server::SendResponse;
 use memory::{ConnectionTaskSet, MemoryBudget};
 use runtime::event_loop::EventLoop;
 use runtime::net::{TcpListener, TcpStream};
-use runtime::sync::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 
-use crate::budget::{CALL_WINDOW, CONNECTION_WINDOW, ConnectionBudget};
+use crate::budget::ConnectionBudget;
+use crate::http2::{self, KEEP_ALIVE};
+use crate::open_calls::ChargedData;
 use crate::service::{GrpcAuthenticationError, GrpcCallContext, MessagingService};
-use crate::time_slice::{self, SlicedCall, SlicedStream};
+use crate::time_slice::{self, SlicedCall};
 use crate::wire::{self, GrpcError, GrpcRequestStream, GrpcResponseBody};
 
 const SERVICE: &str = "/apache.rocketmq.v2.MessagingService/";
@@ -34,10 +33,6 @@ const MAX_OTHER_REQUEST_BYTES: usize = 4 << 20;
 /// Pause after a failed accept. If there are no free file descriptors, trying again at once would
 /// not help.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
-/// An idle connection is pinged after this time.
-const KEEP_ALIVE: Duration = Duration::from_secs(60);
-/// How long the peer has to respond to a keep-alive ping.
-const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Limits of a server.
 #[derive(Clone, Debug)]
@@ -109,6 +104,7 @@ pub async fn serve<S, A, F, IO>(
         };
 
         let _ = stream.set_nodelay(true);
+        let _ = stream.limit_unsent_bytes();
         let handshake = accept(stream, peer);
         let budget = Arc::new(ConnectionBudget::new(
             limits.memory.clone(),
@@ -164,25 +160,13 @@ struct ShutdownSignal {
     token: CancellationToken,
 }
 
-/// Collects the newly started calls of one connection. The calls then run in the connection's own
-/// task instead of being spawned. Most calls wait only briefly, so spawning a task would cost more
-/// than the call itself.
-#[derive(Clone, Default)]
-struct InlineExecutor(Arc<Mutex<Vec<SlicedCall>>>);
-
-impl<F: Future<Output = ()> + Send + 'static> Executor<F> for InlineExecutor {
-    fn execute(&self, call: F) {
-        self.0.lock().push(SlicedCall(Box::pin(call)));
-    }
-}
-
 /// Serves one HTTP/2 connection and its calls, until the connection closes.
 ///
 /// A connection is *stalled* if its peer has stopped reading a response while the server's memory
 /// for responses is exhausted. A stalled connection is closed early, to free its memory.
 ///
-/// The calls do not get tasks of their own. Hyper puts each new call into the list `new_calls`, and
-/// this function polls the calls together with the connection.
+/// The calls do not get tasks of their own, but are polled together with the connection. Most calls
+/// wait only briefly, so spawning a task would cost more than the call itself.
 async fn serve_connection<
     S: MessagingService,
     IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -194,43 +178,26 @@ async fn serve_connection<
     service: Arc<S>,
     shutdown: ShutdownSignal,
 ) {
+    let mut shutdown_requested = pin!(shutdown.token.cancelled());
+    let handshake = Box::pin(http2::handshake(stream, max_requests));
+    let handshake_result = tokio::select! {
+        biased;
+        handshake_result = tokio::time::timeout(KEEP_ALIVE, handshake) => handshake_result,
+        () = &mut shutdown_requested => return,
+    };
+    let Ok(Ok((mut connection, keep_alive))) = handshake_result else {
+        tracing::debug!(%peer, "a gRPC client did not complete the HTTP/2 handshake");
+        return;
+    };
+
     let shared_peer = Arc::new(peer);
-    let shared_budget = Arc::clone(&budget);
-    let handler = service_fn(move |request| {
-        let budget = Arc::clone(&shared_budget);
-        let service = Arc::clone(&service);
-        let peer = Arc::clone(&shared_peer);
-        async move {
-            let response = handle_call(service, peer, &budget, request)
-                .await
-                .unwrap_or_else(|failure| GrpcResponseBody::failed(&failure));
-
-            Ok::<_, Infallible>(wire::charge_response(&budget, response))
-        }
-    });
-
-    // Configure the HTTP/2 connection.
-    let new_calls = InlineExecutor::default();
-    let mut builder = http2::Builder::new(new_calls.clone());
-    builder
-        .timer(TokioTimer::new())
-        .auto_date_header(false)
-        .max_concurrent_streams(max_requests)
-        .initial_stream_window_size(CALL_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW)
-        .keep_alive_interval(KEEP_ALIVE)
-        .keep_alive_timeout(KEEP_ALIVE_TIMEOUT);
-    let connection = builder.serve_connection(TokioIo::new(SlicedStream::new(stream)), handler);
-    tokio::pin!(connection);
-
-    let shutdown_requested = shutdown.token.cancelled();
-    tokio::pin!(shutdown_requested);
+    let mut peer_is_dead = pin!(keep_alive);
     let mut has_polled_token = false;
     let mut is_shutting_down = false;
     let mut calls = FuturesUnordered::new();
     let mut stall_check_timer = None;
     let mut grace_timer = None;
-    let driver = std::future::poll_fn(|cx| {
+    let driver = poll_fn(|cx| {
         time_slice::begin();
 
         // On shutdown, accept no new calls, but let the running calls finish.
@@ -243,13 +210,32 @@ async fn serve_connection<
         if should_poll_token && !is_shutting_down && shutdown_requested.as_mut().poll(cx).is_ready()
         {
             is_shutting_down = true;
-            connection.as_mut().graceful_shutdown();
+            connection.graceful_shutdown();
         }
 
         // Poll the running calls first, so that the connection can send their responses in this
         // same poll.
         time_slice::run_calls(&mut calls, cx);
-        let connection_poll = connection.as_mut().poll(cx);
+        let mut has_new_calls = false;
+        let connection_poll = loop {
+            match connection.poll_accept(cx) {
+                Poll::Ready(Some(Ok((request, responder)))) => {
+                    let service = Arc::clone(&service);
+                    let peer = Arc::clone(&shared_peer);
+                    let call = serve_call(service, peer, Arc::clone(&budget), request, responder);
+                    calls.push(SlicedCall(Box::pin(call)));
+                    has_new_calls = true;
+                }
+                Poll::Ready(Some(Err(error))) => break Poll::Ready(Err(error)),
+                Poll::Ready(None) => break Poll::Ready(Ok(())),
+                Poll::Pending => break Poll::Pending,
+            }
+        };
+
+        if peer_is_dead.as_mut().poll(cx).is_ready() {
+            tracing::debug!(%peer, "closed a gRPC connection that does not answer pings");
+            return Poll::Ready(Ok(()));
+        }
 
         // The connection has written what it can, so the remaining calls wait for the client.
         if connection_poll.is_pending()
@@ -260,9 +246,7 @@ async fn serve_connection<
         }
 
         // Start the calls that the connection has just received.
-        let has_new_calls = connection_poll.is_pending() && !new_calls.0.lock().is_empty();
-        if has_new_calls {
-            calls.extend(new_calls.0.lock().drain(..));
+        if has_new_calls && connection_poll.is_pending() {
             time_slice::run_calls(&mut calls, cx);
         }
 
@@ -281,6 +265,33 @@ async fn serve_connection<
     if let Err(error) = driver.await {
         tracing::debug!(%peer, %error, "a gRPC connection ended");
     }
+}
+
+/// Serves one call and sends its response. The work ends early if the client cancels the call.
+async fn serve_call<S: MessagingService>(
+    service: Arc<S>,
+    peer: Arc<SocketAddr>,
+    budget: Arc<ConnectionBudget>,
+    request: http::Request<RecvStream>,
+    mut responder: SendResponse<ChargedData>,
+) {
+    // The block drops the handler, and with it the memory that is reserved for the request.
+    let response = {
+        let mut handler = pin!(handle_call(service, peer, &budget, request));
+        let result_unless_cancelled = poll_fn(|cx| match handler.as_mut().poll(cx) {
+            Poll::Ready(result) => Poll::Ready(Some(result)),
+            Poll::Pending => responder.poll_reset(cx).map(|_| None),
+        });
+        match result_unless_cancelled.await {
+            Some(Ok(response)) => response,
+            Some(Err(failure)) => GrpcResponseBody::failed(&failure),
+            None => return,
+        }
+    };
+
+    // An error only means that the client no longer wants the response.
+    let charged_response = wire::charge_response(&budget, response);
+    let _ = http2::send_response(&mut responder, charged_response).await;
 }
 
 /// Responds to a call that has failed authentication, after the delay that the error asks for.
@@ -321,7 +332,7 @@ async fn handle_call<S: MessagingService>(
     service: Arc<S>,
     peer: Arc<SocketAddr>,
     budget: &Arc<ConnectionBudget>,
-    request: hyper::Request<Incoming>,
+    request: http::Request<RecvStream>,
 ) -> Result<wire::GrpcHttpResponse, GrpcError> {
     let (head, body) = request.into_parts();
     let path = head.uri.path();

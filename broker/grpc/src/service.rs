@@ -2,8 +2,8 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use hyper::HeaderMap;
-use hyper::header::{AUTHORIZATION, HeaderName};
+use http::HeaderMap;
+use http::header::{AUTHORIZATION, HeaderName};
 use memory::MemoryBudget;
 
 use crate::budget::GrpcConnectionProtection;
@@ -32,7 +32,7 @@ impl GrpcCallContext {
         Self { headers, peer }
     }
 
-    fn text(&self, name: impl hyper::header::AsHeaderName) -> &str {
+    fn text(&self, name: impl http::header::AsHeaderName) -> &str {
         let value = self.headers.get(name).and_then(|value| value.to_str().ok());
         value.unwrap_or_default()
     }

@@ -11,12 +11,14 @@
 use std::cell::Cell;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
+use runtime::sync::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::task::coop;
 use tokio::time::Instant;
@@ -124,6 +126,7 @@ impl Future for SlicedCall {
 pub(crate) struct SlicedStream<IO> {
     stream: IO,
     control_frames: ControlFrameCounter,
+    last_read_at: Arc<Mutex<Instant>>,
 }
 
 impl<IO> SlicedStream<IO> {
@@ -131,7 +134,13 @@ impl<IO> SlicedStream<IO> {
         Self {
             stream,
             control_frames: ControlFrameCounter::new(),
+            last_read_at: Arc::new(Mutex::new(Instant::now())),
         }
+    }
+
+    /// The time of the latest read, which this stream keeps up to date.
+    pub(crate) fn last_read_at(&self) -> Arc<Mutex<Instant>> {
+        Arc::clone(&self.last_read_at)
     }
 }
 
@@ -178,6 +187,8 @@ impl<IO: AsyncRead + Unpin> AsyncRead for SlicedStream<IO> {
 
         let earlier_bytes = buffer.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
+        *self.last_read_at.lock() = Instant::now();
+
         let input = &buffer.filled()[earlier_bytes..];
         UNMEASURED_BYTES.set(UNMEASURED_BYTES.get() + input.len());
 
@@ -227,7 +238,6 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for SlicedStream<IO> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
     use std::sync::atomic::AtomicUsize;
     use std::sync::atomic::Ordering::Relaxed;
 

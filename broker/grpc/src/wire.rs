@@ -10,9 +10,9 @@ use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures::{Stream, StreamExt};
-use http_body_util::BodyExt;
-use hyper::body::{Body, Frame, Incoming};
-use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
+use h2::RecvStream;
+use http::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
+use http_body::{Body, Frame};
 use memory::{DecodeReservation, MemoryReservation, SMALL_BYTES, STALL_TIMEOUT, SlowPeerDetector};
 use prost::Message;
 
@@ -20,8 +20,8 @@ use crate::budget::{AccountedBody, ConnectionBudget, REVIEW_INTERVAL};
 use crate::layout::{self, DecodeError, GrpcRequest, MAX_DECODED_BYTES};
 use crate::message::{HeartbeatResponse, Status, TelemetryCommand, shorten_explanation};
 use crate::open_calls::{CALL_BYTES, CallCharge, ChargedBody};
-use crate::read_ahead::ReadAhead;
-use crate::time_slice;
+use crate::read_ahead::{ReadAhead, WindowMemory};
+use crate::{http2, time_slice};
 
 /// A stream of telemetry commands that the broker sends to a client.
 pub type TelemetryCommandStream =
@@ -99,7 +99,7 @@ pub(crate) fn no_memory() -> GrpcError {
 
 /// The messages of a request.
 pub struct GrpcRequestStream {
-    body: Incoming,
+    body: RecvStream,
     /// Received bytes that have not been decoded yet.
     buffer: BytesMut,
     /// Input that comes after `buffer` and before the rest of `body`.
@@ -120,7 +120,7 @@ pub struct GrpcRequestStream {
 
 impl GrpcRequestStream {
     pub(crate) fn new(
-        body: Incoming,
+        body: RecvStream,
         budget: Arc<ConnectionBudget>,
         max_bytes: usize,
         excess_header_bytes: usize,
@@ -161,17 +161,27 @@ impl GrpcRequestStream {
     /// If there is no room for the input, it is discarded, and [`Self::next`] fails when it gets
     /// there.
     pub async fn read_ahead_during<F: Future>(&mut self, work: F) -> F::Output {
-        let budget = &*self.budget;
-        let body = &mut self.body;
-        let read_ahead = self
-            .read_ahead
-            .get_or_insert_with(|| Box::new(ReadAhead::new(budget)));
+        self.read_ahead_with(WindowMemory::Unreserved, work).await
+    }
+
+    async fn read_ahead_with<F: Future>(
+        &mut self,
+        window_memory: WindowMemory,
+        work: F,
+    ) -> F::Output {
+        // The buffer is allocated only if `work` has to wait.
+        let reading = async {
+            self.read_ahead
+                .get_or_insert_with(|| Box::new(ReadAhead::new(&self.budget)))
+                .fill(&mut self.body, &self.budget, window_memory)
+                .await;
+        };
 
         let mut work = std::pin::pin!(work);
         tokio::select! {
             biased;
             output = &mut work => output,
-            () = read_ahead.fill(body, budget) => work.await,
+            () = reading => work.await,
         }
     }
 
@@ -220,11 +230,10 @@ impl GrpcRequestStream {
             return Ok(true);
         }
 
-        match self.body.frame().await {
-            Some(Ok(frame)) => {
-                if let Some(data) = frame.data_ref() {
-                    self.append(data);
-                }
+        match http2::next_data(&mut self.body).await {
+            Some(Ok(data)) => {
+                http2::release(&mut self.body, data.len());
+                self.append(&data);
                 Ok(true)
             }
             Some(Err(error)) => Err(GrpcError::internal(error.to_string())),
@@ -241,7 +250,7 @@ impl GrpcRequestStream {
             return Ok(false);
         };
 
-        let data = read_ahead.take().ok_or_else(no_memory)?;
+        let data = read_ahead.take(&mut self.body).ok_or_else(no_memory)?;
         self.append(&data);
         Ok(true)
     }
@@ -264,7 +273,11 @@ impl GrpcRequestStream {
     /// Fails if too many calls are already waiting for memory. Also fails if the sender stalls
     /// while other calls need the reserved memory.
     async fn read_rest_of_message(&mut self, length: usize) -> Result<(), GrpcError> {
-        let Some(memory) = self.budget.reserve_request(length).await else {
+        let budget = Arc::clone(&self.budget);
+        let reservation = self
+            .read_ahead_with(WindowMemory::Reserved, budget.reserve_request(length))
+            .await;
+        let Some(memory) = reservation else {
             self.discard().await;
             return Err(no_memory());
         };
@@ -301,11 +314,19 @@ impl GrpcRequestStream {
     /// [`STALL_TIMEOUT`]. Call this before an early response: some clients mistake a response that
     /// arrives before the end of their request for a connection failure.
     pub(crate) async fn discard(&mut self) {
+        if let Some(read_ahead) = &mut self.read_ahead {
+            read_ahead.discard(&mut self.body);
+        }
+
         let mut remaining_bytes = self.budget.max_request_bytes;
         let deadline = tokio::time::Instant::now() + STALL_TIMEOUT;
-        while let Ok(Some(Ok(frame))) = tokio::time::timeout_at(deadline, self.body.frame()).await
-            && let Some(rest) = remaining_bytes.checked_sub(frame.data_ref().map_or(0, Bytes::len))
+        while let Ok(Some(Ok(data))) =
+            tokio::time::timeout_at(deadline, http2::next_data(&mut self.body)).await
         {
+            http2::release(&mut self.body, data.len());
+            let Some(rest) = remaining_bytes.checked_sub(data.len()) else {
+                return;
+            };
             remaining_bytes = rest;
         }
     }
@@ -425,7 +446,7 @@ pub(crate) enum GrpcResponseBody {
     Ended,
 }
 
-pub(crate) type GrpcHttpResponse = hyper::Response<GrpcResponseBody>;
+pub(crate) type GrpcHttpResponse = http::Response<GrpcResponseBody>;
 
 /// Charges a response to the budget until the peer has read it.
 ///
@@ -435,7 +456,7 @@ pub(crate) type GrpcHttpResponse = hyper::Response<GrpcResponseBody>;
 pub(crate) fn charge_response(
     budget: &ConnectionBudget,
     mut response: GrpcHttpResponse,
-) -> hyper::Response<ChargedBody<AccountedBody<GrpcResponseBody>>> {
+) -> http::Response<ChargedBody<AccountedBody<GrpcResponseBody>>> {
     let mut may_be_long = response.body().may_be_long();
     let is_unary = matches!(response.body(), GrpcResponseBody::Single(_));
     if may_be_long && is_unary && budget.are_responses_overdrawn() {
@@ -553,7 +574,53 @@ impl Body for GrpcResponseBody {
 
 #[cfg(test)]
 mod tests {
+    use memory::MemoryBudget;
+
     use super::*;
+    use crate::budget::CALL_WINDOW;
+    use crate::http2::tests::{TestConnection, run_until_idle};
+
+    #[test]
+    fn a_call_that_waits_for_memory_holds_at_most_its_window_and_loses_no_input() {
+        const MESSAGE_BYTES: usize = 200;
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_time()
+            .start_paused(true)
+            .build()
+            .unwrap();
+        let memory = MemoryBudget::new(8 << 20);
+        let others = memory.requests.charge(3 << 20);
+        let budget = Arc::new(ConnectionBudget::new(memory, usize::MAX));
+
+        let mut connection = runtime.block_on(TestConnection::open());
+        let mut waiting_call = runtime.block_on(connection.start_call());
+        let mut busy_call = runtime.block_on(connection.start_call());
+        let mut request = GrpcRequestStream::new(waiting_call.body, budget, MESSAGE_BYTES, 0);
+        let mut message = Box::pin(request.next_encoded());
+        let prefix = Bytes::from_static(&[0, 0, 0, 0, MESSAGE_BYTES as u8]);
+        waiting_call.sender.send_data(prefix, false).unwrap();
+
+        // The message arrives in pieces, between the input of another call.
+        let transfer = async {
+            for byte in 0..MESSAGE_BYTES as u8 {
+                let other_input = vec![0; SMALL_BYTES].into();
+                busy_call.sender.send_data(other_input, false).unwrap();
+                let piece = vec![byte].into();
+                waiting_call.sender.send_data(piece, false).unwrap();
+
+                let other_data = busy_call.body.data().await.unwrap().unwrap();
+                http2::release(&mut busy_call.body, other_data.len());
+                assert!(run_until_idle(&mut message).await.is_none());
+            }
+        };
+        let allocations = allocation_counter::measure(|| runtime.block_on(transfer));
+        let retained_bytes = allocations.bytes_current;
+        assert!(retained_bytes < CALL_WINDOW.into(), "{retained_bytes}");
+
+        drop(others);
+        let expected: Bytes = (0..MESSAGE_BYTES as u8).collect();
+        assert_eq!(runtime.block_on(message), Ok(Some(expected)));
+    }
 
     #[test]
     fn a_message_is_taken_when_it_is_complete() {
