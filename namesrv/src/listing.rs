@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use memory::MemoryPool;
 use protocol::{RemotingCommand, response_code};
 use remoting::Connection;
 use tokio::sync::oneshot::{self, error::TryRecvError};
@@ -35,7 +36,7 @@ impl PendingListing {
         &mut self,
         state: &Arc<NamesrvState>,
         connection: &Connection,
-        build: impl FnOnce(&NamesrvState) -> RemotingCommand + Send + 'static,
+        build: impl Fn(&NamesrvState) -> RemotingCommand + Send + Sync + 'static,
     ) {
         let (response_sender, response) = oneshot::channel();
         let (end_sender, end_signal) = oneshot::channel();
@@ -45,22 +46,10 @@ impl PendingListing {
         let state = Arc::clone(state);
         let pool = connection.memory().responses.clone();
         runtime::task::spawn(async move {
-            let _listing_guard = state.listing_lock.lock().await;
-            if response_sender.is_closed() {
-                return;
+            let is_wanted = || !response_sender.is_closed();
+            if let Some(response) = build_within_budget(state, &pool, build, is_wanted).await {
+                let _ = response_sender.send(response);
             }
-            let thread_state = Arc::clone(&state);
-            let building = runtime::task::spawn_blocking(move || build(&thread_state));
-            let Ok(mut response) = building.await else {
-                return;
-            };
-
-            // The lock is held during this wait, so only one list is outside the memory budget.
-            if response.body.len() > memory::SMALL_BYTES {
-                let reservation = pool.reserve(response.body.len()).await;
-                response.body = reservation.attach(response.body);
-            }
-            let _ = response_sender.send(response);
             drop(end_sender);
         });
     }
@@ -80,6 +69,48 @@ impl PendingListing {
                 None
             }
         }
+    }
+}
+
+/// Builds a listing, and charges it to `pool` if it is long. Returns `None` if `build` panics, or
+/// if the listing is no longer wanted when its turn comes.
+///
+/// Listings are built one at a time, so only one is outside the memory budget. If `pool` has no
+/// room, the listing is dropped and built again later, so that other listings need not wait.
+async fn build_within_budget(
+    state: Arc<NamesrvState>,
+    pool: &MemoryPool,
+    build: impl Fn(&NamesrvState) -> RemotingCommand + Send + Sync + 'static,
+    is_wanted: impl Fn() -> bool,
+) -> Option<RemotingCommand> {
+    let build = Arc::new(build);
+    let mut reservation = pool.charge(0);
+    loop {
+        let listing_guard = state.listing_lock.lock().await;
+        if !is_wanted() {
+            return None;
+        }
+
+        let thread_state = Arc::clone(&state);
+        let thread_build = Arc::clone(&build);
+        let building = runtime::task::spawn_blocking(move || thread_build(&thread_state));
+        let mut response = building.await.ok()?;
+        let bytes = response.body.len();
+        if bytes <= memory::SMALL_BYTES {
+            return Some(response);
+        }
+
+        // After a wait, the listing is served even if it has grown since the first attempt.
+        let has_waited = reservation.bytes() > 0;
+        if has_waited || reservation.try_grow_to(bytes) {
+            reservation.resize(bytes);
+            response.body = reservation.attach(response.body);
+            return Some(response);
+        }
+
+        drop(response);
+        drop(listing_guard);
+        reservation = pool.reserve(bytes).await;
     }
 }
 

@@ -45,6 +45,8 @@ const ZONE_NAME: &str = "__ZONE_NAME";
 const ZONE_MODE: &str = "__ZONE_MODE";
 /// Clears the sign bit of a CRC, because RocketMQ sends a CRC as a non-negative Java `int`.
 const CRC_MASK: u32 = 0x7fff_ffff;
+/// The longest name of a cluster or broker group that a client may ask about.
+const MAX_NAME_BYTES: usize = 1024;
 const FAQ: &str = "See https://rocketmq.apache.org/docs/bestPractice/06FAQ for further details.";
 
 /// The limit on the total size of requests that wait to write a file or to change many routes.
@@ -581,6 +583,13 @@ impl NamesrvRequestProcessor {
     fn member_group(&self, command: &RemotingCommand) -> RemotingCommand {
         let cluster = text(command, "clusterName").unwrap_or_default();
         let name = text(command, "brokerName").unwrap_or_default();
+
+        // The response repeats both names.
+        if cluster.len().max(name.len()) > MAX_NAME_BYTES {
+            let text = format!("clusterName and brokerName may have {MAX_NAME_BYTES} bytes");
+            return RemotingCommand::error(response::INVALID_PARAMETER, text);
+        }
+
         let group = BrokerMemberGroup {
             broker_addrs: self.state.routes.read().broker_member_group(name),
             broker_name: name.to_owned(),
@@ -1112,6 +1121,39 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn no_response_to_a_client_repeats_a_long_field_of_its_request() {
+        let directory = tempfile::tempdir().unwrap();
+        let processor = processor(directory.path());
+        let address = "127.0.0.1:1".parse().unwrap();
+        let connection = Connection::detached(address, address);
+        let mut local = NamesrvConnectionState::default();
+
+        for &code in READ_ONLY {
+            let mut command = RemotingCommand::request(code);
+            for field in [
+                "topic",
+                "cluster",
+                "clusterName",
+                "brokerName",
+                "namespace",
+                "key",
+            ] {
+                command = command.with_ext(field, "x".repeat(2 * memory::SMALL_BYTES));
+            }
+
+            let mut reply = processor.process_request(&connection, &mut local, &command);
+            if reply.is_none() {
+                let _ = connection.take_resume_signal().unwrap().await;
+                reply = local.listing.poll(&connection);
+            }
+            assert!(
+                reply.unwrap().to_frame().len() < memory::SMALL_BYTES,
+                "{code}"
+            );
+        }
+    }
+
+    #[tokio::test]
     async fn a_long_listing_waits_for_room_in_the_memory_budget() {
         let directory = tempfile::tempdir().unwrap();
         let processor = processor(directory.path());
@@ -1130,6 +1172,9 @@ mod tests {
             assert!(listing.poll(&connection).is_none());
             tokio::task::yield_now().await;
         }
+
+        // Meanwhile, other listings are served.
+        assert!(processor.state.listing_lock.try_lock().is_ok());
 
         drop(others);
         let _ = end_signal.await;
