@@ -12,6 +12,8 @@
 //! The memory limit also caps each user's share. The number of unprotected connections has a limit
 //! of its own, so the memory that one user's connections can take is bounded.
 
+use std::sync::Arc;
+
 use broker_core::BrokerState;
 use broker_core::shared_limit::{SharePermit, SharedLimit};
 use remoting::Connection;
@@ -60,13 +62,23 @@ impl ConnectionShares {
         if self.protected.held_by(principal.user_name()) >= self.user_cap {
             return None;
         }
-        self.try_take_without_cap(principal)
+        self.try_take_without_cap(principal.user_name()?)
+    }
+
+    /// Counts a link to another broker group among the connections of `user` that fit into the
+    /// memory limit. Such a link is optional, so half of these connections are kept for clients.
+    pub(crate) fn try_take_for_link(&self, user: &Arc<str>) -> Option<SharePermit> {
+        if self.user_cap == usize::MAX {
+            return Some(self.protected.empty_permit(Some(user)));
+        }
+        if self.protected.held_by(Some(user)) >= self.user_cap / 2 {
+            return None;
+        }
+        self.try_take_without_cap(user)
     }
 
     /// Like [`Self::try_take`], but ignores the memory limit.
-    fn try_take_without_cap(&self, principal: &Principal) -> Option<SharePermit> {
-        let user = principal.user_name()?;
-
+    fn try_take_without_cap(&self, user: &Arc<str>) -> Option<SharePermit> {
         // The number of descriptors that are left for clients changes as the log grows.
         let connections = self
             .max_connections
@@ -106,8 +118,9 @@ impl ConnectionShares {
         let permit = if connection.uses_reserved_slot() {
             None
         } else if connection.is_identified() {
-            // The peer is another broker, so the user cannot make this connection take much memory.
-            self.try_take_without_cap(principal)
+            // The peer is another broker, which limits the links of each user itself.
+            let user = principal.user_name();
+            user.and_then(|user| self.try_take_without_cap(user))
         } else {
             self.try_take(principal)
         };

@@ -33,6 +33,7 @@ pub(crate) struct BrokerContext {
 
 impl BrokerContext {
     pub(crate) fn new(state: &Arc<BrokerState>) -> Arc<Self> {
+        let connection_shares = Arc::new(ConnectionShares::new(state));
         Arc::new(Self {
             state: Arc::clone(state),
             dledger: OnceLock::new(),
@@ -40,8 +41,8 @@ impl BrokerContext {
             sign_in_throttle: Arc::default(),
             ignored_namespaces: Arc::default(),
             waiting_send_backs: WaitingSendBacks::default(),
-            group_links: GroupLinkPool::new(state),
-            connection_shares: Arc::new(ConnectionShares::new(state)),
+            group_links: GroupLinkPool::new(state, Arc::clone(&connection_shares)),
+            connection_shares,
         })
     }
 

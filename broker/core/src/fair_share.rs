@@ -62,7 +62,8 @@ impl MemoryPart {
 /// shared limit does not have its default value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UserCaps {
-    /// The number of connections that are protected from eviction.
+    /// The number of connections that are protected from eviction. A broker that is not the master
+    /// opens at most as many links to its master for the user's clients.
     pub connections: usize,
     /// The number of waiting pulls.
     pub waiting_pulls: usize,

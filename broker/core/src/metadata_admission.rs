@@ -5,6 +5,7 @@
 //! administrator and without access control, and no share applies then. The tables' own limits are
 //! checked separately, and apply to everybody.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -13,8 +14,8 @@ use protocol::body::SubscriptionGroupConfig;
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 
 use crate::metadata::shares::{
-    Creation, FORBIDDEN_PAIR_CAPACITY, GROUP_TOPIC_CAPACITY, ShareUsedUp, TableShares, TableUsage,
-    limit_of,
+    Creation, DELETED_TOPIC_CAPACITY, FORBIDDEN_PAIR_CAPACITY, GROUP_TOPIC_CAPACITY, ShareUsedUp,
+    TableShares, TableUsage, limit_of,
 };
 use crate::metadata::subscription::{MAX_AUTO_CREATED_GROUPS, may_auto_create};
 use crate::metadata::topic::{extra_queue_blocks, is_group_topic};
@@ -196,6 +197,30 @@ impl BrokerState {
         )
     }
 
+    /// Checks that `user` may delete all of `topics`. The broker remembers each deleted name for as
+    /// long as the log may have messages of that topic.
+    pub fn admit_topic_deletions(
+        &self,
+        user: Option<&str>,
+        topics: impl IntoIterator<Item = String>,
+    ) -> Result<(), ShareUsedUp> {
+        let Some(user) = user else {
+            return Ok(());
+        };
+
+        let new_names: BTreeSet<String> = topics
+            .into_iter()
+            .filter(|topic| !self.state_log.remembers_deletion(topic))
+            .collect();
+        let shares = &self.metadata.shares.deleted_topics;
+        shares.admit(
+            user,
+            new_names,
+            Creation::Immediate,
+            self.deleted_topic_usage(),
+        )
+    }
+
     /// Returns the settings of a consumer group. A missing group is created if the configuration
     /// allows that, and fails only if `user` has no room for it.
     #[inline]
@@ -317,6 +342,11 @@ impl BrokerState {
             .forbidden_pairs
             .release(self.forbidden_pair_usage(), is_forbidden);
 
+        let is_remembered = |topic: &str| self.state_log.remembers_deletion(topic);
+        shares
+            .deleted_topics
+            .release(self.deleted_topic_usage(), is_remembered);
+
         let has_queue = |queue: &str| self.store.light_queue(queue).is_some();
         shares
             .light_queues
@@ -416,6 +446,15 @@ impl BrokerState {
         let entries = self.metadata.groups.forbidden_pair_count();
         TableUsage {
             limit: FORBIDDEN_PAIR_CAPACITY,
+            entries,
+            exempt_entries: entries,
+        }
+    }
+
+    fn deleted_topic_usage(&self) -> TableUsage {
+        let entries = self.state_log.remembered_deletion_count();
+        TableUsage {
+            limit: DELETED_TOPIC_CAPACITY,
             entries,
             exempt_entries: entries,
         }

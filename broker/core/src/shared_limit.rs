@@ -48,6 +48,13 @@ impl Usage {
     }
 }
 
+impl Default for SharedLimit {
+    /// A limit that is never reached until [`Self::set_limit`] lowers it.
+    fn default() -> Self {
+        Self::new(usize::MAX)
+    }
+}
+
 impl SharedLimit {
     /// Creates a limit with no permits taken.
     pub fn new(limit: usize) -> Self {

@@ -9,7 +9,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use config::broker::{BrokerConfig, BrokerRole, FlushDiskType};
-use memory::SendBufferInterner;
+use memory::{MemoryBudget, SendBufferInterner};
 use protocol::response_code;
 use remoting::RemotingClient;
 use runtime::event_loop::EventLoop;
@@ -211,8 +211,11 @@ pub struct BrokerState {
     pub acting_master: ActingMasterState,
     /// Connections to the masters of other broker groups. This broker uses them to pass on a reply
     /// message if the waiting producer is connected only to another master. It also uses them to
-    /// deliver delayed messages that become due while its own master is down.
+    /// deliver delayed messages that become due while its own master is down. The requests of
+    /// ordinary users go through [`Self::other_masters_client_for`] instead.
     pub other_masters_client: RemotingClient,
+    /// See [`Self::other_masters_client_for`].
+    other_masters_client_by_user: Mutex<HashMap<Arc<str>, RemotingClient>>,
     /// Connections for requests to name servers.
     pub namesrv_client: RemotingClient,
     /// Cached topic routes, for clients that request routes from this broker.
@@ -495,6 +498,7 @@ impl BrokerState {
             metadata_sync,
             acting_master: ActingMasterState::default(),
             other_masters_client,
+            other_masters_client_by_user: Mutex::default(),
             pools: SlowRequestResourcePools::new(),
             event_loop: EventLoop::default(),
             write_waiters: WriteWaiters::default(),
@@ -502,6 +506,20 @@ impl BrokerState {
         };
         state.apply_user_caps();
         state
+    }
+
+    /// Returns the client with which the requests of the owner of `memory` are forwarded to other
+    /// masters. Each ordinary user has a client of its own, because a master stops reading from a
+    /// connection whose user has used up its share of the memory.
+    pub fn other_masters_client_for(&self, memory: &MemoryBudget) -> RemotingClient {
+        let Some(user) = &memory.user else {
+            return self.other_masters_client.clone();
+        };
+        self.other_masters_client_by_user
+            .lock()
+            .entry(Arc::clone(user))
+            .or_insert_with(|| self.node.forwarding_client(memory))
+            .clone()
     }
 
     /// Passes [`Self::user_caps`] to the tables that enforce their users' shares themselves.
@@ -518,6 +536,10 @@ impl BrokerState {
             .subscription_memory()
             .set_user_cap(caps.subscription_bytes);
         clients.locks.memory().set_user_cap(caps.queue_lock_bytes);
+        clients
+            .forwarding
+            .master_links
+            .set_user_cap(caps.connections);
         self.transaction_shares
             .limit()
             .set_user_cap(caps.transactions);

@@ -1,20 +1,23 @@
 //! Links to the masters of other broker groups.
 //!
 //! Each client has its own links for its messages. On a shared link, a client that is throttled by
-//! a quota would hold up the other clients. Clients share a link only once the process has reached
-//! its limit of links.
+//! a quota would hold up the other clients. Clients share a link only once the process or their
+//! user has reached its limit of links. Ordinary users never share a link with each other, because
+//! a master charges a whole connection to one user.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use broker_core::BrokerState;
+use broker_core::shared_limit::SharePermit;
 use memory::MemoryBudget;
 use runtime::sync::Mutex;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use super::{MasterLink, check_may_forward, master_in, master_of, unavailable};
+use crate::connection_shares::ConnectionShares;
 use crate::request_error::RequestError;
 
 /// How many times the broker tries to reach a master for one send.
@@ -37,17 +40,56 @@ const CONNECTIONS_PER_LINK: usize = 4;
 /// to single clients. It also holds the shared links, which clients use once that limit is reached.
 pub(crate) struct GroupLinkPool {
     permits: Arc<Semaphore>,
-    shared: GroupLinks,
+    connection_shares: Arc<ConnectionShares>,
+    shared: SharedGroupLinks,
+}
+
+/// Counts a dedicated link toward the limit of the [`GroupLinkPool`], and toward the connections of
+/// its ordinary user, if it has one.
+pub(super) struct DedicatedLinkPermit {
+    _pool_permit: OwnedSemaphorePermit,
+    _user_permit: Option<SharePermit>,
 }
 
 impl GroupLinkPool {
-    pub(crate) fn new(broker: &BrokerState) -> Arc<Self> {
+    pub(crate) fn new(broker: &BrokerState, connection_shares: Arc<ConnectionShares>) -> Arc<Self> {
         let connections = usize::try_from(broker.node.settings.raw_config.max_connections);
         let links = connections.unwrap_or(0) / CONNECTIONS_PER_LINK;
         Arc::new(Self {
             permits: Arc::new(Semaphore::new(links)),
-            shared: GroupLinks::default(),
+            connection_shares,
+            shared: SharedGroupLinks::default(),
         })
+    }
+
+    fn try_take(&self, user: Option<&Arc<str>>) -> Option<DedicatedLinkPermit> {
+        let user_permit = match user {
+            Some(user) => Some(self.connection_shares.try_take_for_link(user)?),
+            None => None,
+        };
+        Some(DedicatedLinkPermit {
+            _pool_permit: Arc::clone(&self.permits).try_acquire_owned().ok()?,
+            _user_permit: user_permit,
+        })
+    }
+}
+
+/// Links that all clients of an ordinary user share. All other clients use the entry `None`.
+#[derive(Default)]
+pub(crate) struct SharedGroupLinks(Mutex<HashMap<Option<Arc<str>>, Arc<GroupLinks>>>);
+
+impl SharedGroupLinks {
+    /// Returns the links of the user who has this share of the memory budget.
+    pub(crate) fn of_user(&self, user_memory: Option<&Arc<MemoryBudget>>) -> Arc<GroupLinks> {
+        let user = user_memory.and_then(|memory| memory.user.clone());
+        let mut links_by_user = self.0.lock();
+        let links = links_by_user.entry(user).or_insert_with(|| {
+            Arc::new(GroupLinks {
+                user_memory: user_memory.cloned(),
+                ..GroupLinks::default()
+            })
+        });
+        Arc::clone(links)
     }
 }
 
@@ -129,7 +171,7 @@ impl GroupLinks {
     }
 
     /// Creates a link to the master of `group` at `address`. A link that is dedicated to one client
-    /// needs a permit from the pool. If no permit is left, returns the link that all clients share.
+    /// needs a permit from the pool. If no permit is left, returns a shared link.
     fn new_or_shared_link(
         &self,
         broker: &BrokerState,
@@ -146,8 +188,9 @@ impl GroupLinks {
         let Some(pool) = &self.pool else {
             return new_link(address);
         };
-        let Ok(permit) = Arc::clone(&pool.permits).try_acquire_owned() else {
-            return pool.shared.link_to(broker, group, address);
+        let Some(permit) = pool.try_take(memory.user.as_ref()) else {
+            let shared_links = pool.shared.of_user(self.user_memory.as_ref());
+            return shared_links.link_to(broker, group, address);
         };
         let link = new_link(address);
         link.permit.get_or_init(|| permit);

@@ -24,6 +24,7 @@ use std::time::Duration;
 use broker_core::BrokerState;
 use broker_core::node::role::{ReplicaRole, RoleState};
 use broker_core::node::{BrokerLifecyclePhase, MAX_FORWARDING_STALL};
+use broker_core::shared_limit::SharePermit;
 use futures::FutureExt as _;
 use memory::{ConnectionLimit, MemoryBudget};
 use protocol::body::{HeartbeatData, ProducerData, TopicRouteData};
@@ -31,13 +32,13 @@ use protocol::{RemotingCommand, request_code, response_code};
 use remoting::server::RemotingRequestView;
 use remoting::{Connection, RemotingClient};
 use runtime::descriptors::ClientPermit;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use self::group_links::{GroupLinkPool, GroupLinks};
+use self::group_links::DedicatedLinkPermit;
+pub(crate) use self::group_links::{GroupLinkPool, GroupLinks, SharedGroupLinks};
 use crate::authorization::Principal;
-use crate::request_error::RequestError;
+use crate::request_error::{RequestError, busy};
 
 /// How long this broker waits for a response from the master of another broker group.
 pub(crate) const FORWARD_TIMEOUT: Duration = Duration::from_secs(3);
@@ -247,15 +248,19 @@ impl ClientForwarder {
         // Forward the request if the link to the master is open. A new link connects in the
         // background. A link that has failed or closed is dropped, so that the next decision opens
         // another one.
+        let can_serve_locally =
+            policy.falls_back_to_slave() && role.role == ReplicaRole::Slave && !is_copying_log;
         let mut is_connecting = false;
         if let Some(address) = master {
-            let link = self.master_link.get_or_insert_with(|| {
-                MasterLink::open(broker, client, role.term, address.to_owned())
-            });
+            let link = match self.get_or_open_link(broker, client, role.term, address) {
+                Ok(link) => link,
+                Err(_) if can_serve_locally => return ForwardDecision::Local,
+                Err(refusal) => return ForwardDecision::Refuse(refusal),
+            };
             if link.open_connection().is_some() {
                 self.hold_period = None;
                 self.last_forwarded_at = Some(now);
-                return ForwardDecision::Forward(Arc::clone(link));
+                return ForwardDecision::Forward(link);
             }
             is_connecting = link.is_connecting();
             if !is_connecting {
@@ -274,8 +279,6 @@ impl ClientForwarder {
         // Hold the request if the link is still connecting. Also hold it if an election may bring a
         // new master, unless this broker can serve the request itself. `hold` returns `None` once
         // the client has waited long enough.
-        let can_serve_locally =
-            policy.falls_back_to_slave() && role.role == ReplicaRole::Slave && !is_copying_log;
         let should_wait = is_connecting || (elects_master && !can_serve_locally);
         if should_wait && let Some(delay) = self.hold(broker) {
             return ForwardDecision::Hold(delay);
@@ -286,6 +289,25 @@ impl ClientForwarder {
         } else {
             ForwardDecision::Refuse(master_unreachable(elects_master))
         }
+    }
+
+    /// Returns the client's link to the master. If there is none, opens one to `address`, unless
+    /// the client's user has used up its share of links.
+    fn get_or_open_link(
+        &mut self,
+        broker: &BrokerState,
+        client: &impl ForwardedRequestOrigin,
+        term: u64,
+        address: &str,
+    ) -> Result<Arc<MasterLink>, RequestError> {
+        if let Some(link) = &self.master_link {
+            return Ok(Arc::clone(link));
+        }
+
+        let user_permit = take_link_permit(broker, client.memory().user.as_ref())?;
+        let link = MasterLink::open(broker, client, user_permit, term, address.to_owned());
+        self.master_link = Some(Arc::clone(&link));
+        Ok(link)
     }
 
     /// Closes the client's link to the master if the link is outdated, which means that it does not
@@ -388,7 +410,8 @@ impl ClientForwarder {
     }
 
     /// Renews the client's registration at the master, or closes the link to the master if the
-    /// client no longer uses that link. Call this after each heartbeat of the client.
+    /// client no longer uses that link. Call this after each heartbeat of the client. While the
+    /// link is congested, the renewal is left to the next heartbeat.
     pub(crate) fn renew(&mut self, broker: &BrokerState, client: &impl ForwardedRequestOrigin) {
         let is_unused = self
             .last_forwarded_at
@@ -400,6 +423,7 @@ impl ClientForwarder {
 
         if let Some(link) = &self.master_link
             && let Some(connection) = link.open_connection()
+            && !connection.is_congested()
             && let Some(heartbeat) = link_heartbeat(broker, client.id())
         {
             connection.oneway(link.with_target(heartbeat));
@@ -435,6 +459,26 @@ impl Drop for ClientForwarder {
     fn drop(&mut self) {
         self.close();
     }
+}
+
+/// Counts a link to the master toward the share of the ordinary `user`. Other clients have no limit
+/// apart from the file descriptors.
+fn take_link_permit(
+    broker: &BrokerState,
+    user: Option<&Arc<str>>,
+) -> Result<SharePermit, RequestError> {
+    let links = &broker.clients.forwarding.master_links;
+    if user.is_none() {
+        return Ok(links.empty_permit(None));
+    }
+
+    // The number of descriptors that are left for clients changes as the log grows.
+    let configured = broker.node.settings.raw_config.max_connections;
+    let max_connections = usize::try_from(configured).unwrap_or(1);
+    links.set_limit(max_connections.min(runtime::descriptors::client_limit()));
+    links.try_take(user, 1).ok_or_else(|| {
+        unavailable("this broker is not the master, and this user has used up its share of the links to the master (maxConnections)")
+    })
 }
 
 /// The longest time for which a request is held while it waits for a master. The default is 2 s,
@@ -624,7 +668,9 @@ pub(crate) struct MasterLink {
     /// requests may have overtaken it.
     superseded_signal: CancellationToken,
     /// Set if this link counts against the limit of the [`GroupLinkPool`].
-    permit: OnceLock<OwnedSemaphorePermit>,
+    permit: OnceLock<DedicatedLinkPermit>,
+    /// Set if this link counts among its user's links to this group's master.
+    user_permit: OnceLock<SharePermit>,
     /// The permit that counts this link's socket against the file descriptors available to clients.
     descriptor_permit: Option<ClientPermit>,
     /// Makes concurrent calls share one attempt to connect.
@@ -652,6 +698,7 @@ impl MasterLink {
             graceful_close_signal: CancellationToken::new(),
             superseded_signal: CancellationToken::new(),
             permit: OnceLock::new(),
+            user_permit: OnceLock::new(),
             descriptor_permit: ClientPermit::acquire_from_reserve(),
             connect_lock: tokio::sync::Mutex::default(),
         })
@@ -662,15 +709,19 @@ impl MasterLink {
     fn open(
         broker: &BrokerState,
         client: &impl ForwardedRequestOrigin,
+        user_permit: SharePermit,
         term: u64,
         address: String,
     ) -> Arc<Self> {
         let link = Self::new(broker, client.memory(), broker.node.name(), term, address);
+        link.user_permit.get_or_init(|| user_permit);
+
         let handler = client.request_handler();
         link.client.set_handler(move |master, request| {
             handler(master, request);
             None
         });
+
         let opening = Arc::clone(&link);
         let heartbeat = link_heartbeat(broker, client.id());
         runtime::task::spawn(async move { opening.connect(heartbeat).await });
@@ -845,6 +896,12 @@ impl MasterLink {
             return Err(unavailable("the connection to the master is closed"));
         };
 
+        // Small requests are read even if their pool is full. Each of them stays in the link's
+        // output until the master reads it, even after its caller has given up.
+        if connection.is_output_overdrawn() {
+            return Err(busy());
+        }
+
         let response = if is_poll {
             // A poll may wait a long time for messages, so it must not delay the switch to a new
             // link. Cancel the poll when the master changes or this link closes.
@@ -985,7 +1042,7 @@ pub(crate) async fn forward(
 ) -> Result<RemotingCommand, remoting::InvokeError> {
     let forwarded = principal.identify_in(forwarded_request(request));
     broker
-        .other_masters_client
+        .other_masters_client_for(principal.memory(broker))
         .invoke(address, forwarded, FORWARD_TIMEOUT)
         .await
 }

@@ -121,11 +121,11 @@ impl GrpcGateway {
         let request = &forwarded_request(
             &RemotingCommand::request(request_code::LITE_SUBSCRIPTION_CTL).json_body(&body),
         );
+
+        let user_memory = caller.principal.user_memory(&self.broker);
+        let links = &self.master_connections.of_user(user_memory);
         let apply_in = |group: String| async move {
-            let link = self
-                .master_connections
-                .get(&self.broker, topic, &group)
-                .await?;
+            let link = links.get(&self.broker, topic, &group).await?;
             self.ask_master(&link, principal, request.clone())
                 .await
                 .map(drop)

@@ -55,9 +55,8 @@ use crate::authorization::{Authorizer, ClaimedCallerIdentity, ClientProtocol, Pr
 use crate::blocking::run_on;
 use crate::connection_shares::ConnectionShares;
 use crate::context::BrokerContext;
-use crate::forward::{GroupLinkPool, GroupLinks};
+use crate::forward::{GroupLinkPool, SharedGroupLinks};
 use crate::processor::client_manage::MAX_NAME_BYTES;
-use crate::processor::spawn_request_task;
 use crate::request_error::RequestError;
 
 /// The most calls that one connection may have in flight.
@@ -78,9 +77,9 @@ struct GrpcGateway {
     connection_shares: Arc<ConnectionShares>,
     max_sessions: usize,
     sessions: RwLock<GrpcSessionTable>,
-    /// Connections for forwarding subscription changes to masters. All sessions can share these
-    /// connections, because no quota delays such requests.
-    master_connections: GroupLinks,
+    /// Connections for forwarding subscription changes to masters. All sessions of a user can share
+    /// these connections, because no quota delays such requests.
+    master_connections: SharedGroupLinks,
     tracer: Option<MessageTracer>,
     group_links: Arc<GroupLinkPool>,
     sign_in_throttle: Arc<SignInThrottle>,
@@ -168,12 +167,12 @@ pub(crate) async fn serve(
         connection_shares: Arc::clone(&context.connection_shares),
         max_sessions: max_connections,
         sessions: RwLock::default(),
-        master_connections: GroupLinks::default(),
         group_links: Arc::clone(&context.group_links),
         sign_in_throttle: Arc::clone(&context.sign_in_throttle),
         separates_namespaces: context.separates_namespaces(),
         ignored_namespaces: Arc::clone(&context.ignored_namespaces),
         group_commit: Arc::clone(&context.group_commit),
+        master_connections: SharedGroupLinks::default(),
         tracer: MessageTracer::of(&broker),
         broker,
     });
@@ -963,7 +962,7 @@ impl grpc::MessagingService for GrpcGateway {
         // refused.
         let event_loop = self.broker.event_loop.clone();
         let time_share = caller.principal.memory(&self.broker).time_share;
-        spawn_request_task(&event_loop, time_share, async move {
+        event_loop.spawn_in_share(time_share, async move {
             while let Ok(Some(mut report)) = reports.next::<TelemetryCommand>().await {
                 // The client also sends its responses to the broker's commands on this stream.
                 // Ignore them: only settings matter.

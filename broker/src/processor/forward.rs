@@ -280,7 +280,7 @@ fn pull_policy(broker: &BrokerState, request: &RemotingRequestView<'_>) -> Optio
 }
 
 /// Sends a client's request to the master, and spawns a task that relays the master's response to
-/// the client. The task holds the reservation `memory` until it has relayed the response.
+/// the client. The task keeps a small part of `memory` until it has relayed the response.
 ///
 /// If forwarding fails, a pull or pop gets an empty response, and any other request an error.
 fn forward(
@@ -289,7 +289,7 @@ fn forward(
     principal: &Principal,
     link: &Arc<MasterLink>,
     request: &RemotingRequestView<'_>,
-    memory: MemoryReservation,
+    mut memory: MemoryReservation,
 ) {
     let mut command = request.to_command();
     let reply_key = request.reply_key();
@@ -313,6 +313,9 @@ fn forward(
     let in_flight_bytes = if is_poll(code) { 0 } else { request.frame_len };
     connection.begin_waiting(in_flight_bytes);
     let master_response = link.send(broker, principal, command);
+
+    // The link now accounts for the part of the request that it has not sent yet.
+    memory.resize(MIN_REQUEST_WEIGHT);
 
     let strip_namespace = namespace::response_translator(request);
     let refusal_policy = RefusalPolicy::of_connection(broker, connection, request);

@@ -258,11 +258,16 @@ pub(crate) fn update_and_get_group_forbidden(
 /// in 4.9 and `cleanOffset` in 5.x.
 pub(crate) fn delete_subscription_group(
     broker: &Arc<BrokerState>,
+    principal: &Principal,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let name = request.text("groupName")?;
     let deletes_offsets = request.flag("cleanOffset") || request.flag("removeOffset");
     check_quota(broker, request, name, Quota::default())?;
+    if deletes_offsets {
+        broker.admit_topic_deletions(principal.ordinary_user(), retry_topics_of(broker, name))?;
+    }
+
     leases::block_until_loaded(broker)?;
     confirm_deletion(broker, || delete_group(broker, name, deletes_offsets))?;
     ok()
@@ -272,6 +277,7 @@ pub(crate) fn delete_subscription_group(
 /// groups.
 pub(crate) fn delete_subscription_group_list(
     broker: &Arc<BrokerState>,
+    principal: &Principal,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let list: DeleteSubscriptionGroupListRequestBody = body(request)?;
@@ -282,12 +288,25 @@ pub(crate) fn delete_subscription_group_list(
     for name in names {
         check_quota(broker, request, name, Quota::default())?;
     }
+    if list.clean_offset {
+        let topics = names.iter().flat_map(|name| retry_topics_of(broker, name));
+        broker.admit_topic_deletions(principal.ordinary_user(), topics)?;
+    }
 
     leases::block_until_loaded(broker)?;
     for name in names {
         confirm_deletion(broker, || delete_group(broker, name, list.clean_offset))?;
     }
     ok()
+}
+
+/// Returns the pop retry topics of a consumer group.
+fn retry_topics_of(broker: &BrokerState, group: &str) -> Vec<String> {
+    let topics = broker.metadata.offsets.topics_of_group(group);
+    topics
+        .iter()
+        .flat_map(|topic| pop_retry_topics(broker, group, topic))
+        .collect()
 }
 
 fn delete_group(
@@ -299,13 +318,7 @@ fn delete_group(
         leases::clear_group(broker, name).map_err(|error| leases::refusal(&error))?;
         // Delete the group's pop retry topics too. If these topics outlived the group's offsets, a
         // new group with the same name would consume all the old retry messages again.
-        let topics = broker.metadata.offsets.topics_of_group(name);
-        delete_topics(
-            broker,
-            topics
-                .iter()
-                .flat_map(|topic| pop_retry_topics(broker, name, topic)),
-        )?;
+        delete_topics(broker, retry_topics_of(broker, name).into_iter())?;
     }
     broker
         .delete_group(name, deletes_offsets)

@@ -55,7 +55,6 @@ use protocol::{RemotingCommand, json, request_code as code, response_code};
 use remoting::Connection;
 use remoting::server::{RemotingRequestView, RemotingService};
 use runtime::blocking::forbid_blocking;
-use runtime::event_loop::{EventLoop, TimeShare};
 
 use self::forward::Interception;
 use self::handler::{RequestError, RequestHandlerResult};
@@ -577,7 +576,7 @@ fn dispatch(
             };
             let reply_key = request.reply_key();
 
-            spawn_request_task(&broker.event_loop, time_share, async move {
+            broker.event_loop.spawn_in_share(time_share, async move {
                 let serving = forbid_blocking(serve_async(state, principal, command));
                 let response = strip_namespace(serving.await);
                 drop(reservation);
@@ -585,20 +584,6 @@ fn dispatch(
                 client_connection.send(&reply_to(&reply_key, result));
             });
         }
-    }
-}
-
-/// Starts the task of a request. Even a short request can take long to serve, so the task of an
-/// ordinary user runs on the event loop, where it counts toward the time share of that user.
-pub(crate) fn spawn_request_task(
-    event_loop: &EventLoop,
-    time_share: TimeShare,
-    task: impl Future<Output = ()> + Send + 'static,
-) {
-    if time_share != TimeShare::UNLIMITED {
-        event_loop.spawn_in_share(time_share, task);
-    } else {
-        runtime::task::spawn(task);
     }
 }
 
@@ -665,7 +650,7 @@ fn respond_after_metadata(
     let time_share = principal.memory(broker).time_share;
     let state = Arc::clone(broker);
     let connection = Arc::clone(connection);
-    spawn_request_task(&broker.event_loop, time_share, async move {
+    broker.event_loop.spawn_in_share(time_share, async move {
         // If publishing fails, the client gets an error only if the changes had to be durable.
         // Otherwise it still gets the successful reply.
         match state.publish_metadata_for(user.as_ref(), level).await {
@@ -769,7 +754,8 @@ fn serve_within_retry_quota(
     let broker = Arc::clone(&context.state);
     let connection = Arc::clone(connection);
     let principal = principal.clone();
-    runtime::task::spawn(async move {
+    let event_loop = &context.state.event_loop;
+    event_loop.spawn_in_share(principal.memory(&broker).time_share, async move {
         let turn = wait_for_retry_quota(&broker, &principal, || connection.is_open()).await;
         let Some(WaitingSendBack { serve, refuse }) = waiting_send_backs.take(&key) else {
             return;
@@ -854,22 +840,5 @@ fn within_budget(
         Ok(response)
     } else {
         Err(busy())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn every_task_of_an_ordinary_user_runs_in_its_time_share() {
-        let event_loop = EventLoop::default();
-        for (time_share, is_limited) in [(TimeShare::unique(), true), (TimeShare::UNLIMITED, false)]
-        {
-            let (sender, is_on_event_loop) = tokio::sync::oneshot::channel();
-            let task = async move { sender.send(EventLoop::is_current()).unwrap() };
-            spawn_request_task(&event_loop, time_share, task);
-            assert_eq!(is_on_event_loop.await, Ok(is_limited));
-        }
     }
 }

@@ -38,9 +38,7 @@ use tokio::time::Instant;
 
 use super::deferred::{self, DeferredResponseContext};
 use super::handler::{RequestError, RequestHandlerResult};
-use super::{
-    BACKPRESSURE_PAUSE, MIN_REQUEST_WEIGHT, RemotingConnectionState, queue_load, spawn_request_task,
-};
+use super::{BACKPRESSURE_PAUSE, MIN_REQUEST_WEIGHT, RemotingConnectionState, queue_load};
 use crate::authorization::{Authorized, Principal};
 use crate::cold_queues::require_loaded;
 use crate::pop::consume_request::ConsumeAuthorizationRequest;
@@ -144,7 +142,7 @@ pub(super) fn pop(
             let connection = Arc::clone(connection);
             let deadline = reply_context.received_at + poll_time;
             let namespace = request.namespace().cloned();
-            spawn_request_task(event_loop, time_share, async move {
+            event_loop.spawn_in_share(time_share, async move {
                 let pop_request = Arc::new(pop_request);
                 let namespace = namespace.as_ref();
                 wait_and_respond(
@@ -603,7 +601,7 @@ pub(super) fn change_leases(
     let time_share = principal.memory(broker).time_share;
     let broker = Arc::clone(broker);
     let connection = Arc::clone(connection);
-    spawn_request_task(event_loop, time_share, async move {
+    event_loop.spawn_in_share(time_share, async move {
         let _reservation = reservation;
         leases::wait_until_loaded(&broker).await;
 

@@ -322,16 +322,22 @@ const ROUTES: &[RequestDispatchEntry] = &[
             .in_body(access::of_topics)
             .admin_only(),
     ),
-    RequestDispatchEntry::blocking(code::DELETE_TOPIC_IN_BROKER, topics::delete_topic)
-        .forward(ForwardPolicy::Always)
-        .needs(RequiredPermission::topic(A::DELETE).admin_only()),
-    RequestDispatchEntry::blocking(code::DELETE_TOPIC_IN_BROKER_LIST, topics::delete_topic_list)
-        .forward(ForwardPolicy::Always)
-        .needs(
-            RequiredPermission::topic(A::DELETE)
-                .in_body(access::of_deleted_topics)
-                .admin_only(),
-        ),
+    RequestDispatchEntry::blocking_with_principal(
+        code::DELETE_TOPIC_IN_BROKER,
+        topics::delete_topic,
+    )
+    .forward(ForwardPolicy::Always)
+    .needs(RequiredPermission::topic(A::DELETE).admin_only()),
+    RequestDispatchEntry::blocking_with_principal(
+        code::DELETE_TOPIC_IN_BROKER_LIST,
+        topics::delete_topic_list,
+    )
+    .forward(ForwardPolicy::Always)
+    .needs(
+        RequiredPermission::topic(A::DELETE)
+            .in_body(access::of_deleted_topics)
+            .admin_only(),
+    ),
     RequestDispatchEntry::inline_with_connection(
         code::UPDATE_AND_CREATE_STATIC_TOPIC,
         topics::update_and_create_static_topic,
@@ -383,13 +389,13 @@ const ROUTES: &[RequestDispatchEntry] = &[
         groups::get_subscription_group,
     )
     .needs(RequiredPermission::group(A::GET)),
-    RequestDispatchEntry::blocking(
+    RequestDispatchEntry::blocking_with_principal(
         code::DELETE_SUBSCRIPTIONGROUP,
         groups::delete_subscription_group,
     )
     .on_master()
     .needs(RequiredPermission::group(A::DELETE).admin_only()),
-    RequestDispatchEntry::blocking(
+    RequestDispatchEntry::blocking_with_principal(
         code::DELETE_SUBSCRIPTION_GROUP_LIST,
         groups::delete_subscription_group_list,
     )

@@ -279,10 +279,12 @@ fn check_topic_name(broker: &BrokerState, name: &str) -> Result<(), RequestError
 /// consumer group's topics on every broker of the cluster, and stops at the first error.
 pub(crate) fn delete_topic(
     broker: &Arc<BrokerState>,
+    principal: &Principal,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     delete_named_topics(
         broker,
+        principal,
         request,
         &[request.text_or_blank("topic").to_owned()],
     )
@@ -292,13 +294,14 @@ pub(crate) fn delete_topic(
 /// any one topic is not allowed, no topic is deleted.
 pub(crate) fn delete_topic_list(
     broker: &Arc<BrokerState>,
+    principal: &Principal,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let list: DeleteTopicListRequestBody = body(request)?;
     if list.topic_list.is_empty() {
         return Err(invalid("the list names no topic"));
     }
-    delete_named_topics(broker, request, &list.topic_list)
+    delete_named_topics(broker, principal, request, &list.topic_list)
 }
 
 /// Deletes the topics `names`. Also deletes the retry topics that consumer groups in pop mode have
@@ -308,6 +311,7 @@ pub(crate) fn delete_topic_list(
 /// from its master.
 fn delete_named_topics(
     broker: &Arc<BrokerState>,
+    principal: &Principal,
     request: &RemotingCommand,
     names: &[String],
 ) -> RequestHandlerResult {
@@ -328,21 +332,32 @@ fn delete_named_topics(
         check_quota(broker, request, name, new_config)?;
     }
 
+    let topics = names
+        .iter()
+        .flat_map(|name| with_retry_topics(broker, name));
+    broker.admit_topic_deletions(principal.ordinary_user(), topics)?;
+
     // Pop leases that are still being loaded would survive the deletion, so wait for the load.
     leases::block_until_loaded(broker)?;
     for name in names {
-        let groups = broker.metadata.offsets.groups_of_topic(name);
-        let retry_topics = groups
-            .iter()
-            .flat_map(|group| pop_retry_topics(broker, group, name));
-        // Delete the retry topics first, and the topic itself last. If the deletion fails midway, a
-        // repeated request can then still find the remaining retry topics.
         confirm_deletion(broker, || {
-            delete_topics(broker, retry_topics.chain([name.clone()]))
+            delete_topics(broker, with_retry_topics(broker, name).into_iter())
         })?;
         tracing::info!(topic = name, "deleted the topic");
     }
     ok()
+}
+
+/// Returns the topics to delete with `topic`, in order: its pop retry topics first, and the topic
+/// itself last. If the deletion fails midway, a repeated request can then still find the remaining
+/// retry topics.
+fn with_retry_topics(broker: &BrokerState, topic: &str) -> Vec<String> {
+    let groups = broker.metadata.offsets.groups_of_topic(topic);
+    groups
+        .iter()
+        .flat_map(|group| pop_retry_topics(broker, group, topic))
+        .chain([topic.to_owned()])
+        .collect()
 }
 
 /// Deletes topics with their offsets and leases. Must be called from the closure that is passed to

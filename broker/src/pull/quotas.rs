@@ -56,9 +56,12 @@ pub(crate) fn serve_pull(
     // time for which the pull may wait for new messages.
     job.admit_waiting()?;
     job.suspend_timeout = job.suspend_timeout.and_then(|time| time.checked_sub(delay));
+
+    let event_loop = &broker.event_loop;
+    let time_share = principal.memory(broker).time_share;
     let broker = Arc::clone(broker);
     let connection = Arc::clone(connection);
-    runtime::task::spawn(async move {
+    event_loop.spawn_in_share(time_share, async move {
         tokio::time::sleep(delay).await;
         if connection.is_open() {
             let mut out = BytesMut::new();

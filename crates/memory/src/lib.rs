@@ -73,7 +73,8 @@ enum ShareOwner {
 /// The memory pools of one process. Clones of a budget share the same pools.
 #[derive(Clone, Debug)]
 pub struct MemoryBudget {
-    /// Requests that are being received, or wait for a thread. Gets 3/8 of the budget.
+    /// Requests that are being received, or wait for a thread or for another broker. Gets 3/8 of
+    /// the budget.
     pub requests: MemoryPool,
     /// Responses that their peers have not read yet. Gets 3/8 of the budget.
     pub responses: MemoryPool,
@@ -101,6 +102,8 @@ pub struct MemoryBudget {
     /// The share of the event loop's time that belongs to the owner of this budget. It is unlimited
     /// for the whole budget.
     pub time_share: TimeShare,
+    /// The user whose share this budget is, if any.
+    pub user: Option<Arc<str>>,
     /// The shares of this budget. Unused shares are removed before the table has to grow.
     shares: Arc<Mutex<HashMap<ShareOwner, Arc<MemoryBudget>>>>,
 }
@@ -120,6 +123,7 @@ impl MemoryBudget {
             throttled_oneway_sends: MemoryPool::new(THROTTLED_ONEWAY_BYTES),
             client_ports: ClientPorts::default(),
             time_share: TimeShare::UNLIMITED,
+            user: None,
             shares: Arc::default(),
         }
     }
@@ -160,6 +164,10 @@ impl MemoryBudget {
             throttled_oneway_sends: self.throttled_oneway_sends.new_share(),
             client_ports: self.client_ports.clone(),
             time_share: TimeShare::unique(),
+            user: match &owner {
+                ShareOwner::User(user) => Some(Arc::clone(user)),
+                ShareOwner::Address(_) => None,
+            },
             shares: Arc::default(),
         });
         shares.insert(owner, Arc::clone(&share));

@@ -343,6 +343,9 @@ impl RemotingClient {
     fn spawn(&self, stream: MaybeTlsStream) -> io::Result<Arc<Connection>> {
         let socket = stream.socket();
         socket.set_nodelay(true)?;
+        if let Err(error) = socket.limit_unsent_bytes() {
+            tracing::debug!(%error, "cannot set TCP_NOTSENT_LOWAT");
+        }
         set_dead_peer_timeout(socket, self.inner.config.dead_peer_timeout);
 
         let limits = &self.inner.config.connection_limits;

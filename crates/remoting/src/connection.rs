@@ -10,10 +10,10 @@
 //! Adding a frame to the outbox wakes the task.
 //!
 //! Input and output are charged to the process's [`memory::MemoryBudget`]. The task stops reading
-//! while it waits for memory for a long frame, and while the peer leaves too much output unread.
-//! If a connection holds memory that other connections are waiting for, it is closed when its peer
-//! makes no progress. A connection uses only its user's share of the budget; see
-//! [`Connection::memory`].
+//! while it waits for memory for a long frame. Unless the connection forwards requests to another
+//! server, it also stops reading while the peer leaves too much output unread. If a connection
+//! holds memory that other connections are waiting for, it is closed when its peer makes no
+//! progress. A connection uses only its user's share of the budget; see [`Connection::memory`].
 
 mod input;
 mod output;
@@ -73,6 +73,10 @@ const MAX_RELAYED_BYTES: usize = 1024 * 1024;
 
 /// A relayed request counts as at least this size, which limits the number of small requests.
 const MIN_RELAYED_BYTES: usize = 4 * 1024;
+
+/// The total size of the short responses that may be relayed to a connection while its output stays
+/// overdrawn. A peer that is only busy reading a long response does not reach this limit.
+const MAX_OVERDRAFT_BYTES: usize = 64 * 1024;
 
 /// A marker value for `Connection::request_deferral_us`. It means that the service is handling a
 /// request that was deferred earlier.
@@ -261,6 +265,8 @@ pub struct Connection {
     open: AtomicBool,
     outbox: Mutex<ConnectionOutbox>,
     in_flight_request_bytes: AtomicUsize,
+    /// The bytes that count toward [`MAX_OVERDRAFT_BYTES`].
+    overdraft_bytes: AtomicUsize,
     /// The deferral state of the request that the service is handling. The value is 0 if the
     /// request is not deferred, the delay in microseconds after a call of
     /// [`Connection::defer_request`], or [`RESUMED`]. Only the connection's task uses this field.
@@ -333,6 +339,7 @@ impl Connection {
             open: AtomicBool::new(true),
             outbox: Mutex::new(ConnectionOutbox::new(&config.memory.responses)),
             in_flight_request_bytes: AtomicUsize::new(0),
+            overdraft_bytes: AtomicUsize::new(0),
             request_deferral_us: AtomicU64::new(0),
             resume_signal: Mutex::default(),
             next_opaque: AtomicI32::new(0),
@@ -516,6 +523,12 @@ impl Connection {
         self.needs_backpressure(self.unsent_bytes())
     }
 
+    /// Whether the connection is congested while the pool for its output is overdrawn. Then even
+    /// short frames must be limited.
+    pub fn is_output_overdrawn(&self) -> bool {
+        self.memory().responses.is_overdrawn() && self.is_congested()
+    }
+
     /// Like [`Connection::response_turn`], but returns `None` instead of waiting.
     pub fn try_response_turn(&self) -> Option<LargeResponsePermit> {
         let _guard = Arc::clone(&self.large_response_lock)
@@ -652,16 +665,35 @@ impl Connection {
     /// That other connection must have a [`ServerConfig::forwarded_response_pool`]. A long response
     /// body was charged to that pool when the body was read, so the body is queued without being
     /// copied.
+    ///
+    /// A short response was read without waiting for memory. If too many of them arrive while the
+    /// [output is overdrawn](Self::is_output_overdrawn), this connection is closed.
     pub fn relay(&self, response: RemotingCommand) -> bool {
         if response.body.len() <= SMALL_BYTES
             || response.is_oneway_response()
             || response.is_too_long()
         {
+            self.count_overdraft(response.payload_bytes());
             return self.send(&response);
         }
         let mut head = BytesMut::new();
         response.encode_head(&mut head);
         self.send_with_body(&head, response.body)
+    }
+
+    /// Counts a short relayed response toward [`MAX_OVERDRAFT_BYTES`], and closes the connection
+    /// beyond that limit.
+    fn count_overdraft(&self, bytes: usize) {
+        if !self.is_output_overdrawn() {
+            self.overdraft_bytes.store(0, Ordering::Relaxed);
+            return;
+        }
+
+        let earlier_bytes = self.overdraft_bytes.fetch_add(bytes, Ordering::Relaxed);
+        if earlier_bytes + bytes > MAX_OVERDRAFT_BYTES && self.is_open() {
+            self.memory().responses.count_eviction();
+            self.close();
+        }
     }
 
     /// Wakes the connection's task after frames were queued. If the outbox exceeds its hard limit,
@@ -1285,11 +1317,20 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
 
         let can_dispatch = self.has_undispatched_frames
             && self.request_deferred_until.is_none()
-            && !self.connection.needs_backpressure(2 * self.output.len());
+            && !self.output_pauses_input(2 * self.output.len());
         if can_dispatch {
             self.dispatch_frames(local)?;
         }
         Ok(())
+    }
+
+    /// Whether input must wait until the peer has read some of the `unsent` bytes of output.
+    ///
+    /// A connection that forwards requests never pauses for this reason. Its peer may be waiting
+    /// for this side to read the responses, so both sides would wait for each other.
+    #[inline]
+    fn output_pauses_input(&self, unsent: usize) -> bool {
+        self.connection.needs_backpressure(unsent) && self.config.forwarded_response_pool.is_none()
     }
 
     /// Handles a read of `count` bytes, by dispatching the frames that are now complete.
@@ -1554,16 +1595,19 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         // does not read its responses. Further requests then wait in the socket.
         let is_reading_paused = self.has_undispatched_frames
             || self.drain_deadline.is_some()
-            || self.connection.needs_backpressure(self.output.len());
+            || self.output_pauses_input(self.output.len());
         if is_reading_paused {
             // The buffer need not grow during the pause, so stop waiting for memory.
             self.input.stop_waiting();
-            return Poll::Pending;
+            return self.poll_flush_output(cx);
         }
 
         if self.input.is_full() {
             let pool = self.connection.request_pool();
-            return self.input.poll_grow(cx, pool).map(|()| WakeEvent::Grown);
+            return match self.input.poll_grow(cx, pool) {
+                Poll::Ready(()) => Poll::Ready(WakeEvent::Grown),
+                Poll::Pending => self.poll_flush_output(cx),
+            };
         }
 
         match poll_read_buf(Pin::new(&mut self.io), cx, &mut self.input.bytes) {
@@ -1571,6 +1615,15 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
             Poll::Ready(Ok(count)) => Poll::Ready(WakeEvent::Received(count)),
             Poll::Ready(Err(error)) => Poll::Ready(WakeEvent::Failed(error)),
             Poll::Pending => Poll::Pending,
+        }
+    }
+
+    /// Writes the output that TLS has buffered. Every read does that, too, so this is needed only
+    /// while the task does not read. The only possible event is a failure.
+    fn poll_flush_output(&mut self, cx: &mut Context<'_>) -> Poll<WakeEvent> {
+        match Pin::new(&mut self.io).poll_flush(cx) {
+            Poll::Ready(Err(error)) => Poll::Ready(WakeEvent::Failed(error)),
+            Poll::Ready(Ok(())) | Poll::Pending => Poll::Pending,
         }
     }
 
@@ -1660,7 +1713,7 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         self.time_slice.update(self.last_active_at);
 
         let result = loop {
-            if self.time_slice.is_over() || self.connection.needs_backpressure(self.output.len()) {
+            if self.time_slice.is_over() || self.output_pauses_input(self.output.len()) {
                 self.has_undispatched_frames = true;
                 break Ok(());
             }

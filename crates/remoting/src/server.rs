@@ -241,8 +241,8 @@ async fn serve_tcp<S: RemotingService>(
     shared: &SharedConnectionState,
     service: &S,
 ) {
-    if let Err(error) = stream.set_nodelay(true) {
-        tracing::debug!(peer = %connection.peer(), %error, "TCP_NODELAY not set");
+    if let Err(error) = stream.set_nodelay(true).and(stream.limit_unsent_bytes()) {
+        tracing::debug!(peer = %connection.peer(), %error, "cannot set the socket's options");
     }
 
     // If this port also serves readiness probes, peek at the first byte to tell a probe from a

@@ -79,13 +79,18 @@ impl EventLoop {
         self.start(None, task).detach();
     }
 
-    /// Like [`Self::spawn`], but charges the task's time to `share`.
+    /// Spawns a task whose time is charged to `share`. If the share is unlimited, the task needs no
+    /// accounting, so it runs directly on tokio.
     pub fn spawn_in_share(
         &self,
         share: TimeShare,
         task: impl Future<Output = ()> + Send + 'static,
     ) {
-        self.start(Some(TimeShareCell::new(share)), task).detach();
+        if share == TimeShare::UNLIMITED {
+            crate::task::spawn(task);
+        } else {
+            self.start(Some(TimeShareCell::new(share)), task).detach();
+        }
     }
 
     /// Returns a future that runs `task` on this loop, and charges the task's time to `share`.
@@ -322,6 +327,17 @@ mod tests {
     fn compute_for(duration: Duration) {
         let advance = std::pin::pin!(tokio::time::advance(duration));
         let _ = advance.poll(&mut Context::from_waker(Waker::noop()));
+    }
+
+    #[tokio::test]
+    async fn only_the_tasks_of_a_limited_share_run_on_the_event_loop() {
+        let event_loop = EventLoop::default();
+        for (share, is_limited) in [(TimeShare::unique(), true), (TimeShare::UNLIMITED, false)] {
+            let (sender, is_on_event_loop) = oneshot::channel();
+            let task = async move { sender.send(EventLoop::is_current()).unwrap() };
+            event_loop.spawn_in_share(share, task);
+            assert_eq!(is_on_event_loop.await, Ok(is_limited));
+        }
     }
 
     #[tokio::test(start_paused = true)]

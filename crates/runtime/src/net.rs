@@ -106,6 +106,11 @@ impl TcpListener {
     }
 }
 
+/// See [`TcpStream::limit_unsent_bytes`]. Bytes that are sent but not yet acknowledged do not
+/// count, so this limit does not slow down a connection with a long round-trip time.
+#[cfg(target_os = "linux")]
+const MAX_UNSENT_KERNEL_BYTES: u32 = 64 << 10;
+
 /// A connection.
 #[derive(Debug)]
 pub struct TcpStream(Stream<tokio::net::TcpStream>);
@@ -170,6 +175,18 @@ impl TcpStream {
     pub fn set_nodelay(&self, nodelay: bool) -> io::Result<()> {
         self.options()
             .map_or(Ok(()), |socket| socket.set_tcp_nodelay(nodelay))
+    }
+
+    /// Makes writes wait while the kernel holds more than `MAX_UNSENT_KERNEL_BYTES` that it has not
+    /// sent yet (`TCP_NOTSENT_LOWAT`). Otherwise, a peer that does not read makes the kernel buffer
+    /// several MiB, which count toward the memory limit of the container. Has no effect outside of
+    /// Linux.
+    pub fn limit_unsent_bytes(&self) -> io::Result<()> {
+        #[cfg(target_os = "linux")]
+        if let Some(socket) = self.options() {
+            socket.set_tcp_notsent_lowat(MAX_UNSENT_KERNEL_BYTES)?;
+        }
+        Ok(())
     }
 
     /// Waits for incoming bytes and copies them into `buffer` without consuming them, so that the

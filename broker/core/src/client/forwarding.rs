@@ -8,6 +8,8 @@ use runtime::sync::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::shared_limit::SharedLimit;
+
 /// The time that the process needs after a freeze to read the requests that have queued up in its
 /// sockets.
 const BACKLOG_TIME: Duration = Duration::from_secs(1);
@@ -20,6 +22,8 @@ pub struct RequestForwardingState {
     activity: Mutex<ForwardingActivity>,
     is_closed: watch::Sender<bool>,
     has_no_successor_master: AtomicBool,
+    /// Counts the links to the master that are open for the clients of ordinary users.
+    pub master_links: SharedLimit,
 }
 
 #[derive(Debug, Default)]

@@ -37,6 +37,8 @@ const DEFERRED_CHARGE_RELEASES: u32 = 720;
 pub(crate) const GROUP_TOPIC_CAPACITY: usize = 4 * MAX_AUTO_CREATED_GROUPS;
 /// The capacity for forbidden pairs of group and topic, which have no limit of their own.
 pub(crate) const FORBIDDEN_PAIR_CAPACITY: usize = MAX_AUTO_CREATED_GROUPS;
+/// The capacity for remembered deletions of topics, which have no limit of their own.
+pub(crate) const DELETED_TOPIC_CAPACITY: usize = MAX_AUTO_CREATED_GROUPS;
 
 // The sizes below estimate an entry with a long name while it is in use. A topic, and a group on a
 // topic, each have 2.5 KiB of statistics after a day.
@@ -56,16 +58,17 @@ const LIGHT_QUEUES: MemoryPart = MemoryPart::new(16, 512);
 const LIGHT_QUEUE_OFFSETS: MemoryPart = MemoryPart::new(16, 1 << 10);
 /// A pair of a group and a topic that the group is forbidden to read.
 const FORBIDDEN_PAIRS: MemoryPart = MemoryPart::new(2, 1 << 10);
+/// The name of a deleted topic, which is remembered until its messages have left the log.
+const DELETED_TOPICS: MemoryPart = MemoryPart::new(2, 256);
 /// A block of open queues.
 const QUEUE_BLOCKS: MemoryPart = MemoryPart::new(16, 16 << 10);
 
 /// A user may not add another entry to a crowded table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "this user has used up its share of the {table} that this broker has room for: delete unused ones, or raise the broker's limits or its memory"
-)]
+#[error("this user has used up its share of the {table} that this broker has room for: {remedy}")]
 pub struct ShareUsedUp {
     table: &'static str,
+    remedy: &'static str,
 }
 
 /// How full a table is at one moment.
@@ -104,6 +107,8 @@ struct Ledger {
 pub(crate) struct TableShares {
     /// The name of the table in error messages.
     table: &'static str,
+    /// What error messages advise the user to do.
+    remedy: &'static str,
     default_limit: usize,
     /// How many entries fit into the table's part of the memory limit.
     memory_capacity: usize,
@@ -186,7 +191,10 @@ impl TableShares {
         for name in names {
             if !charges.contains_key(name.as_ref()) {
                 if held_count >= self.share(usage, held_count) {
-                    return Err(ShareUsedUp { table: self.table });
+                    return Err(ShareUsedUp {
+                        table: self.table,
+                        remedy: self.remedy,
+                    });
                 }
                 held_count += 1;
             }
@@ -258,6 +266,8 @@ pub struct MetadataShares {
     pub(crate) light_queue_offsets: TableShares,
     /// Pairs of a group and a topic that the group is forbidden to read.
     pub(crate) forbidden_pairs: TableShares,
+    /// Topics whose deletion is still remembered.
+    pub(crate) deleted_topics: TableShares,
     /// The [extra blocks of queues](super::topic::extra_queue_blocks) of all topics.
     pub(crate) queue_blocks: TableShares,
 }
@@ -267,6 +277,7 @@ impl MetadataShares {
     pub fn new(memory_limit: Option<u64>) -> Self {
         let table = |table, default_limit, part: MemoryPart| TableShares {
             table,
+            remedy: "delete unused ones, or raise the broker's limits or its memory",
             default_limit,
             memory_capacity: part.capacity(memory_limit),
             ledger: Mutex::default(),
@@ -302,6 +313,14 @@ impl MetadataShares {
                 FORBIDDEN_PAIR_CAPACITY,
                 FORBIDDEN_PAIRS,
             ),
+            deleted_topics: TableShares {
+                remedy: "wait until their messages have expired, or ask an administrator",
+                ..table(
+                    "recently deleted topics",
+                    DELETED_TOPIC_CAPACITY,
+                    DELETED_TOPICS,
+                )
+            },
             queue_blocks: table("queues", usize::MAX, QUEUE_BLOCKS),
         }
     }
@@ -439,6 +458,9 @@ mod tests {
         total_bytes as u64
     }
 
+    /// The estimated memory of a link to the master: two small buffers and a TLS record.
+    const MASTER_LINK_BYTES: u64 = 48 << 10;
+
     /// The estimated memory that one user can hold within its [`UserCaps`].
     fn capped_bytes_of_one_user() -> u64 {
         let UserCaps {
@@ -453,6 +475,10 @@ mod tests {
             subscription_bytes,
             queue_lock_bytes,
         } = UserCaps::new(&BrokerConfig::default(), Some(GIB));
+
+        // Only a master has waiting pops, and only the other members have links to the master.
+        let link_bytes = connections as u64 * MASTER_LINK_BYTES;
+        assert!(link_bytes <= waiting_pops as u64 * fair_share::WAITING_POPS.entry_bytes);
 
         let mut total_bytes = (registration_bytes + subscription_bytes + queue_lock_bytes) as u64;
         for (count, part) in [
@@ -480,6 +506,7 @@ mod tests {
             light_queues,
             light_queue_offsets,
             forbidden_pairs,
+            deleted_topics,
             queue_blocks,
         } = MetadataShares::new(Some(GIB));
 
@@ -493,6 +520,7 @@ mod tests {
             (light_queues, LIGHT_QUEUES.entry_bytes),
             (light_queue_offsets, LIGHT_QUEUE_OFFSETS.entry_bytes),
             (forbidden_pairs, FORBIDDEN_PAIRS.entry_bytes),
+            (deleted_topics, DELETED_TOPICS.entry_bytes),
             (queue_blocks, QUEUE_BLOCKS.entry_bytes),
         ] {
             let entry_count = fill(&shares, "a", &mut usage(shares.default_limit, 0));

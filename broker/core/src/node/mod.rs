@@ -206,10 +206,15 @@ impl BrokerNode {
 
     /// A new client for forwarding client requests to other brokers. It signs like
     /// [`Self::client`], and reserves `memory` for a large response before reading it.
+    ///
+    /// Its unsent output consists of requests, so it is charged to the pool for requests. If the
+    /// other broker does not read them, this broker therefore stops reading large requests, too.
     pub fn forwarding_client(&self, memory: &MemoryBudget) -> RemotingClient {
         let mut config = self.client_config();
-        config.connection_limits.forwarded_response_pool = Some(memory.responses.clone());
-        config.connection_limits.idle_timeout = MAX_FORWARDING_STALL;
+        let limits = &mut config.connection_limits;
+        limits.forwarded_response_pool = Some(memory.responses.clone());
+        limits.memory.responses = memory.requests.clone();
+        limits.idle_timeout = MAX_FORWARDING_STALL;
         RemotingClient::new(config)
     }
 

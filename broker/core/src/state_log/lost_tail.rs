@@ -50,7 +50,7 @@ impl StateLog {
             return;
         }
 
-        for commit in self.offsets.unsynced_commits(usize::MAX) {
+        for commit in self.offsets.unsynced_commits() {
             let end = self.forks.newest_end(&commit.topic, commit.queue_id);
             if let Some(end) = end.filter(|end| *end < commit.offset) {
                 self.offsets

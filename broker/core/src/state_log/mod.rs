@@ -258,6 +258,16 @@ impl StateLog {
             .is_some_and(|deleted_at| position.unsigned_abs() < *deleted_at)
     }
 
+    /// Whether a deletion of `topic` is still remembered for [`Self::is_deleted`].
+    pub(crate) fn remembers_deletion(&self, topic: &str) -> bool {
+        self.deletion_phy_offset_by_topic.read().contains_key(topic)
+    }
+
+    /// The number of topics for which [`Self::remembers_deletion`] is true.
+    pub(crate) fn remembered_deletion_count(&self) -> usize {
+        self.deletion_phy_offset_by_topic.read().len()
+    }
+
     /// Whether [`Self::is_deleted`] is true for any record. Does not block.
     pub fn has_deletions(&self) -> bool {
         !self.deletion_phy_offset_by_topic.read().is_empty()

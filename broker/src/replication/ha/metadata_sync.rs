@@ -815,8 +815,24 @@ async fn push_commits_to_master(
     master: &str,
     master_offsets: &mut ConsumerOffsetTable,
 ) -> Result<(), MetadataSyncError> {
+    // The master refuses offsets of unknown topics and groups, so skip such offsets. This slave
+    // knows the same topics and groups as the master, because it copies them.
+    let metadata = &broker.metadata;
+    let mut commits = metadata.offsets.unsynced_commits();
+    commits.retain(|commit| {
+        metadata.groups.find(&commit.group).is_some()
+            && metadata.topics.get(&commit.topic).is_some()
+    });
+
+    // An offset that the master refuses stays in the list. Such offsets must not be the only ones
+    // that are ever sent.
+    if commits.len() > MAX_OWN_COMMITS {
+        fastrand::shuffle(&mut commits);
+        commits.truncate(MAX_OWN_COMMITS);
+    }
+
     let state_log_position = broker.state_log.read_phy_offset().to_string();
-    for commit in broker.metadata.offsets.unsynced_commits(MAX_OWN_COMMITS) {
+    for commit in commits {
         let SlaveOffsetCommit {
             group,
             topic,
@@ -824,14 +840,6 @@ async fn push_commits_to_master(
             offset,
             replaced_master_offset,
         } = commit;
-
-        // The master refuses offsets of unknown topics and groups, so skip such offsets. This slave
-        // knows the same topics and groups as the master, because it copies them.
-        if broker.metadata.groups.find(&group).is_none()
-            || broker.metadata.topics.get(&topic).is_none()
-        {
-            continue;
-        }
 
         // The last two fields are extensions for a RocketCluster master. `BASE_OFFSET` is the
         // offset that the master had when the consumer committed to this slave.

@@ -70,9 +70,7 @@ impl MessageStore {
         parent: &str,
         cursor: usize,
     ) -> (Vec<(String, LightQueueOffsetSummary)>, Option<usize>) {
-        self.queues
-            .light_queue_index
-            .page(parent, cursor, PAGE_QUEUES)
+        self.light_queue_page_with_limit(parent, cursor, PAGE_QUEUES)
     }
 
     /// Like [`Self::light_queue_page`], for a page of at most `limit` queues.

@@ -201,3 +201,61 @@ async fn a_forwarded_response_waits_for_its_memory() {
     follower.shutdown().await;
     master.shutdown().await;
 }
+
+#[apply(simulated_test!)]
+async fn one_user_cannot_use_up_the_links_to_the_master() {
+    let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let [master, follower] = group_with_topic(&directories).await;
+    let links = &follower.state.clients.forwarding.master_links;
+    links.set_user_cap(1);
+
+    let first_client = accounts::client(&follower, "somebody", "secret-1");
+    let second_client = accounts::client(&follower, "somebody", "secret-1");
+    let administrator = accounts::client(&follower, "administrator", "secret-2");
+    let send = || send_request("own", 0, 1, "", b"body");
+    assert!(first_client.call(send()).await.is_success());
+    let refused = second_client.call(send()).await;
+    assert_eq!(refused.code, response_code::SERVICE_NOT_AVAILABLE);
+    assert!(administrator.call(send()).await.is_success());
+
+    drop(first_client);
+    let user = "somebody".into();
+    eventually("the link closes", async || links.held_by(Some(&user)) == 0).await;
+    assert!(second_client.call(send()).await.is_success());
+    follower.shutdown().await;
+    master.shutdown().await;
+}
+
+/// This test needs real sockets, because simulated ones accept a write of any size.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn requests_that_another_master_does_not_read_are_charged_to_their_user() {
+    const BODY_BYTES: usize = 2 << 20;
+    let directory = tempfile::tempdir().unwrap();
+    let broker = start_broker(with_accounts(directory.path(), PERMISSIONS)).await;
+    let silent_master = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = silent_master.local_addr().unwrap().to_string();
+    let memory = &broker.state.node.memory;
+
+    // The kernel takes only a small part of the request.
+    let share = memory.for_user(&"somebody".into());
+    let client = broker.state.other_masters_client_for(&share);
+    let request = send_request("own", 0, 1, "", &vec![7; BODY_BYTES]);
+    client.oneway(&address, request).await.unwrap();
+    let connection = client.connection(&address).await.unwrap();
+    eventually("a part is written", async || {
+        (1..BODY_BYTES).contains(&connection.unsent_bytes())
+    })
+    .await;
+    assert!(share.requests.used() >= BODY_BYTES);
+
+    // Other users and the broker itself do not wait for that connection.
+    for other_memory in [memory, &memory.for_user(&"other".into())] {
+        let other_client = broker.state.other_masters_client_for(other_memory);
+        let other_connection = other_client.connection(&address).await.unwrap();
+        assert_eq!(other_connection.unsent_bytes(), 0);
+    }
+
+    drop(silent_master);
+    eventually("all is freed", async || share.requests.used() == 0).await;
+    broker.shutdown().await;
+}

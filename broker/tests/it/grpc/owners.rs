@@ -15,6 +15,7 @@ use super::*;
 const TOPIC: &str = "own";
 const FIFO: &str = "+message.type=FIFO";
 const KEYS: usize = 16;
+const OTHER_ACCOUNT: &str = "- {accessKey: other, secretKey: secret-1, topicPerms: [own=PUB]}\n";
 
 /// A broker name and a queue id.
 type QueuePlace = (&'static str, i32);
@@ -52,13 +53,14 @@ impl BrokerGroups {
     async fn start_broker(&mut self, name: &'static str) {
         let directory = self.directory.path().join(name);
         std::fs::create_dir_all(&directory).unwrap();
+        let accounts = format!("{PERMISSIONS}{OTHER_ACCOUNT}");
         let config = BrokerConfig {
             broker_name: name.to_owned(),
             broker_ip1: "127.0.0.1".to_owned(),
             namesrv_addr: self.name_server.address().to_string(),
             shutdown_drain_ms: 0,
             max_connections: self.max_connections,
-            ..with_accounts(&directory, PERMISSIONS)
+            ..with_accounts(&directory, &accounts)
         };
         let port = config.grpc_server_port;
         let broker = start_broker(config).await;
@@ -477,7 +479,7 @@ async fn a_lite_consumer_that_knows_one_broker_gets_the_lite_topics_of_all_group
 }
 
 #[apply(simulated_test!)]
-async fn beyond_the_limit_of_links_clients_share_one_link() {
+async fn beyond_the_limit_of_links_the_clients_of_a_user_share_one_link() {
     let mut groups = BrokerGroups::start(&["b"]).await;
     groups.max_connections = 16;
     groups.start_broker("a").await;
@@ -505,5 +507,13 @@ async fn beyond_the_limit_of_links_clients_share_one_link() {
     // fifth link. One of the dedicated links was already open before this loop. So the broker that
     // owns the queue sees four new connections.
     assert_eq!(owner.node.open_connections(), before + 4);
+
+    // Another user does not share that link.
+    let port = first.node.config().grpc_server_port;
+    let client = GrpcTestClient::connect(port, "10").await;
+    let client = client.signed_as("other");
+    let sent = client.send(TOPIC, "m", of_group(&key)).await;
+    assert_eq!(sent.status.unwrap().code, code::OK);
+    assert_eq!(owner.node.open_connections(), before + 5);
     groups.stop().await;
 }

@@ -400,6 +400,12 @@ async fn a_slave_sends_its_master_the_offsets_committed_during_a_partition() {
     })
     .await;
     commits(&slave, 50);
+
+    // Offsets that the master will never accept do not keep the others from being sent.
+    for number in 0..5_000 {
+        let offsets = &slave.state.metadata.offsets;
+        offsets.commit(&format!("missing{number}"), "T", 0, 1);
+    }
     points_at(&slave, &master);
     eventually("the master was told", async || stand_at(&master, 50)).await;
 

@@ -323,6 +323,22 @@ async fn one_user_cannot_use_up_the_memory_with_forbidden_topics() {
 }
 
 #[apply(simulated_test!)]
+async fn one_user_cannot_use_up_the_memory_with_deleted_topics() {
+    // This leaves room for 64 deleted topics.
+    let rig = SharedBroker::with_small_tables(Some(8 * MIB)).await;
+    let delete = |topic: &str| request(code::DELETE_TOPIC_IN_BROKER, &[("topic", topic)]);
+    rig.fill("t", delete).await;
+
+    let delete_list = with_json(
+        code::DELETE_TOPIC_IN_BROKER_LIST,
+        &json!({"topicList": ["new"]}),
+    );
+    rig.assert_share_is_used_up([delete_list]).await;
+    rig.assert_served("noisy", delete("t0")).await;
+    rig.broker.shutdown().await;
+}
+
+#[apply(simulated_test!)]
 async fn one_user_cannot_use_up_the_consumer_offsets() {
     let rig = SharedBroker::with_small_tables(None).await;
     // Groups with such names exist implicitly.

@@ -948,6 +948,76 @@ async fn a_deferred_request_keeps_its_order_and_does_not_trigger_the_idle_timeou
 }
 
 #[tokio::test(start_paused = true)]
+async fn buffered_output_is_flushed_while_a_connection_does_not_read() {
+    let echo = RemotingCommand::request(ECHO).to_frame();
+    let deferred_frame = RemotingCommand::request(DEFERRED).to_frame();
+    let long_request = RemotingCommand::request(ECHO).with_body(vec![7; 2 * SMALL_BYTES]);
+
+    for pausing_frame in [deferred_frame, long_request.to_frame()] {
+        let config = ServerConfig::default();
+        let _others = config
+            .memory
+            .requests
+            .charge(config.memory.requests.limit());
+        let address = SocketAddr::from(([127, 0, 0, 1], 1));
+        let connection = Connection::new(address, address, &config, Arc::default(), None);
+        let (near_end, mut peer) = duplex(64 << 10);
+        peer.write_all(&[&echo[..], &pausing_frame].concat())
+            .await
+            .unwrap();
+
+        // Like TLS, this stream holds output back until it is flushed.
+        let stream = tokio::io::BufWriter::new(near_end);
+        tokio::spawn(
+            async move { run(&connection, stream, &config, &EchoService::default()).await },
+        );
+        let response = tokio::time::timeout(Duration::from_secs(1), peer.read_u32()).await;
+        assert!(matches!(response, Ok(Ok(_))));
+    }
+}
+
+#[test]
+fn a_peer_that_leaves_short_relayed_responses_unread_is_disconnected() {
+    let address = SocketAddr::from(([127, 0, 0, 1], 1));
+    let connection = Connection::detached(address, address);
+    let pool = &connection.memory().responses;
+    let response = RemotingCommand::response(response_code::SUCCESS).with_body(vec![0; 10_000]);
+    let _others = pool.charge(4 * pool.limit());
+
+    // The first two responses make the connection congested.
+    let relayed_count = (0..100)
+        .take_while(|_| connection.relay(response.clone()))
+        .count();
+    assert_eq!(relayed_count, 2 + MAX_OVERDRAFT_BYTES / 10_000);
+    assert_eq!(pool.evictions(), 1);
+    assert!(!connection.is_open());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_forwarding_connection_reads_responses_while_its_peer_does_not_read() {
+    let config = ServerConfig {
+        forwarded_response_pool: Some(MemoryPool::new(8 << 20)),
+        ..ServerConfig::default()
+    };
+    let address = SocketAddr::from(([127, 0, 0, 1], 1));
+    let connection = Connection::detached(address, address);
+    let (near_end, mut peer) = duplex(64 << 10);
+    let handle = Arc::clone(&connection);
+    tokio::spawn(async move { run(&handle, near_end, &config, &EchoService::default()).await });
+
+    // The first request of a connection has the opaque id 0, as a new response has.
+    let request = RemotingCommand::request(ECHO).with_body(vec![7; 4 << 20]);
+    let respond = async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert!(connection.is_congested());
+        let response = RemotingCommand::response(response_code::SUCCESS);
+        peer.write_all(&response.to_frame()).await.unwrap();
+    };
+    let (result, ()) = tokio::join!(connection.invoke(request, Duration::from_secs(5)), respond);
+    assert!(result.unwrap().is_success());
+}
+
+#[tokio::test(start_paused = true)]
 async fn relayed_responses_keep_their_memory_and_large_ones_are_read_in_turn() {
     let pool = MemoryPool::new(8 << 20);
     let config = ServerConfig {

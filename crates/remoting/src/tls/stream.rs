@@ -56,8 +56,8 @@ impl AsyncWrite for TcpStreamUnderTls {
     }
 }
 
-/// An encrypted connection. Each read also flushes buffered output, so the owner does not have to
-/// flush explicitly.
+/// An encrypted connection. Each read also flushes buffered output, so the owner has to flush
+/// explicitly only while it does not read.
 pub struct AutoFlushTlsStream {
     stream: tokio_rustls::TlsStream<TcpStreamUnderTls>,
     unflushed: bool,

@@ -552,17 +552,14 @@ impl ConsumerOffsetManager {
         }
     }
 
-    /// Returns up to `max_count` offsets that were committed to this slave and that the master does
-    /// not have yet.
-    pub fn unsynced_commits(&self, max_count: usize) -> Vec<SlaveOffsetCommit> {
+    /// Returns the offsets that were committed to this slave and that the master does not have yet.
+    pub fn unsynced_commits(&self) -> Vec<SlaveOffsetCommit> {
         let mut commits = Vec::new();
         for (group, topics) in self.offsets_by_group.read().iter() {
             for (topic, cell) in topics {
                 let offsets = cell.offsets.lock();
                 for (queue_id, base_offset) in &offsets.master_offsets_at_slave_commit {
-                    if let Some(offset) = offsets.committed.get(queue_id)
-                        && commits.len() < max_count
-                    {
+                    if let Some(offset) = offsets.committed.get(queue_id) {
                         commits.push(SlaveOffsetCommit {
                             group: group.to_string(),
                             topic: topic.to_string(),
