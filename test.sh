@@ -156,7 +156,7 @@ triple=$(uname -m)-unknown-linux-gnu
 static() { # builds static binaries, which run in an empty image
   RUSTFLAGS="-C target-feature=+crt-static" cargo build --locked --target "$triple" "$@"
 }
-programs() { static --profile system -p rocketctl -p broker -p namesrv -p operator -p benchmarks; }
+programs() { static --profile system -p rocketctl -p broker -p namesrv -p operator-bin -p benchmarks; }
 release_broker() { static --release -p broker; } # only the broker's instructions are counted, so only it needs the slow release build
 fetched() { # fetches what the clients, containers and e2e stages need besides our programs, unless it is in the cache
   if runs clients; then tests/clients/install.sh || return; fi

@@ -23,7 +23,7 @@ if [ -z "${TEST_PREFIX:-}" ]; then
   if [ -z "${ROCKETCLUSTER_BIN:-}" ]; then
     triple=$(uname -m)-unknown-linux-gnu
     RUSTFLAGS="-C target-feature=+crt-static" cargo build --locked --target "$triple" --profile system \
-      -p rocketctl -p broker -p namesrv -p operator -p benchmarks
+      -p rocketctl -p broker -p namesrv -p operator-bin -p benchmarks
     ROCKETCLUSTER_BIN=$CARGO_TARGET_DIR/$triple/system
   fi
   CONTAINERS_SUITE=${CONTAINERS_SUITE:-$(tests/suite.sh containers)}

@@ -52,7 +52,7 @@ main() {
   if [ -z "${ROCKETCLUSTER_BIN:-}" ]; then
     say "our programs"
     triple=$(uname -m)-unknown-linux-gnu
-    (cd "$e2e/../.." && RUSTFLAGS="-C target-feature=+crt-static" cargo build --profile system --locked --target "$triple" -p broker -p namesrv -p operator -p rocketctl)
+    (cd "$e2e/../.." && RUSTFLAGS="-C target-feature=+crt-static" cargo build --profile system --locked --target "$triple" -p broker -p namesrv -p operator-bin -p rocketctl)
     export ROCKETCLUSTER_BIN=$CARGO_TARGET_DIR/$triple/system
   fi
   say "the suite"

@@ -19,7 +19,7 @@ if [ -z "${FLEET_ALONE:-}" ]; then
   triple=$(uname -m)-unknown-linux-gnu
   build() { (cd "$root" && RUSTFLAGS="-C target-feature=+crt-static" cargo build --profile system --locked --target "$triple" "$@"); }
   [ -n "${FLEET:-}" ] || build -p fleet
-  [ -n "${OPERATOR:-}" ] || build -p operator
+  [ -n "${OPERATOR:-}" ] || build -p operator-bin
   OPERATOR=$(readlink -f "${OPERATOR:-$CARGO_TARGET_DIR/$triple/system/operator}")
   export OPERATOR FLEET=${FLEET:-$CARGO_TARGET_DIR/$triple/system/fleet} CRDS=${CRDS:-$root/crds}
   "$root/tests/e2e/cluster/setup.sh"

@@ -53,6 +53,7 @@ const ALLOWED: &[(&str, &str)] = &[
         "operator",
         "admin config operator-core operator-executor protocol remoting",
     ),
+    ("operator-bin", "operator operator-core"),
     ("backup", "store"),
     ("bench", "grpc protocol remoting"),
     ("health", "protocol"),
