@@ -1,8 +1,9 @@
 //! Gives each user a share of the limits on messages that wait to become durable.
 //!
 //! Normally such a backlog is far below its limit, and nothing is counted by user. Counting begins
-//! when the backlog has reached an eighth of its limit. The bytes below that mark are treated as
-//! those of other users, so one user can take a little more than [`user_share`] of the whole limit.
+//! when the backlog has reached [`PACING_BYTES`], or an eighth of its limit if that is less. The
+//! bytes below that mark are treated as those of other users, so one user can take a little more
+//! than [`user_share`] of the whole limit.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,6 +16,10 @@ use crate::fair_share::user_share;
 /// The maximum number of bytes that a dledger leader may have appended but not yet committed. At
 /// this limit, new messages are rejected with SYSTEM_BUSY.
 pub const MAX_UNCOMMITTED_BYTES: u64 = 128 * 1024 * 1024;
+
+/// A user's further messages wait while this many of its counted bytes are not committed. The log
+/// is replicated in order, so these bytes delay the messages of all other users.
+pub const PACING_BYTES: usize = 4 * 1024 * 1024;
 
 /// A [`SendRun`] takes no more messages once it has this part of the limit. This bounds the number
 /// of runs, and the error that comes from counting a run until its last message is durable.
@@ -33,7 +38,7 @@ impl BacklogSize {
     /// Whether the backlog is large enough that new messages must be counted by user.
     #[inline]
     pub fn is_counted(self) -> bool {
-        self.bytes > self.limit / 8
+        self.bytes > (self.limit / 8).min(PACING_BYTES)
     }
 }
 
@@ -61,17 +66,28 @@ impl BacklogShares {
         size: BacklogSize,
         durable_offset: impl Fn(SendAckLevel) -> u64,
     ) -> bool {
+        let user_bytes = self.user_bytes(user, size, durable_offset);
+        user_bytes <= user_share(size.limit, size.bytes - user_bytes)
+    }
+
+    /// The counted bytes that `user` has in the backlog. The arguments are those of
+    /// [`Self::has_room`].
+    pub fn user_bytes(
+        &self,
+        user: &str,
+        size: BacklogSize,
+        durable_offset: impl Fn(SendAckLevel) -> u64,
+    ) -> usize {
         let mut runs_by_user = self.0.lock();
         let Some(runs) = runs_by_user.get_mut(user) else {
-            return true;
+            return 0;
         };
         runs.retain(|run| run.end_phy_offset > durable_offset(run.level));
 
         // A message can leave the backlog without becoming durable, after a timeout or a failover.
         // So the runs can add up to more than the whole backlog.
         let run_bytes: usize = runs.iter().map(|run| run.bytes).sum();
-        let user_bytes = run_bytes.min(size.bytes);
-        user_bytes <= user_share(size.limit, size.bytes - user_bytes)
+        run_bytes.min(size.bytes)
     }
 
     /// Counts a message that `user` has added to the backlog.

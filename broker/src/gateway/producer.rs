@@ -38,6 +38,7 @@ use crate::blocking::run_blocking;
 use crate::cold_queues;
 use crate::forward::{ForwardPolicy, MasterLink, is_serving_master};
 use crate::request_error::{RequestError, busy};
+use crate::send::backlog_shares::{PACING_PAUSE, must_wait_for_replication};
 use crate::send::light_queue_limit::LightQueueCounter;
 use crate::send::put::{
     MessageAppender, ProducerHandle, ProducerSendRequest, PutMessageBuffers, wait_for_new_topic,
@@ -330,15 +331,16 @@ impl GrpcGateway {
         // Wait for a master if necessary. `link` is `None` if this broker is the master.
         let link = self.master_link(session, ForwardPolicy::Always).await?;
 
-        let must_wait_for_queues = link.is_none() && self.must_wait_for_queues(session, &messages);
-        if must_wait_for_queues {
-            Box::pin(self.wait_for_queues(&caller.principal, session, &messages)).await?;
+        let must_wait_for_store =
+            link.is_none() && self.must_wait_for_store(&caller.principal, session, &messages);
+        if must_wait_for_store {
+            Box::pin(self.wait_for_store(&caller.principal, session, &messages)).await?;
         }
 
         // While the call waited, this broker may have learned new queue counts, so ordered messages
         // may now belong to another group. In that case fail the call, so that the client's retry
         // is routed again.
-        let may_wait_locally = throttle.is_some() || must_wait_for_queues;
+        let may_wait_locally = throttle.is_some() || must_wait_for_store;
         let may_have_waited = may_wait_for_master || may_wait_locally;
         if may_have_waited && let Some(topic) = self.order_routed_topic(&messages) {
             let was_routed_without_counts = order_queues.is_none();
@@ -426,31 +428,42 @@ impl GrpcGateway {
         Ok(batch.entries)
     }
 
-    /// Whether the topic of `messages` has [cold queues](crate::cold_queues), or an earlier send
-    /// request of the client is still waiting for cold queues to be loaded.
+    /// Whether the topic of `messages` has [cold queues](crate::cold_queues), the user [must wait
+    /// for replication](must_wait_for_replication), or an earlier send request of the client is
+    /// still waiting for one of these reasons.
     #[inline]
-    fn must_wait_for_queues(&self, session: &GrpcSession, messages: &[Message]) -> bool {
+    fn must_wait_for_store(
+        &self,
+        principal: &Principal,
+        session: &GrpcSession,
+        messages: &[Message],
+    ) -> bool {
         let topics = self.broker.metadata.topics.table();
         let topic = topic_of_first(messages).and_then(|name| topics.get(name));
         topic.is_some_and(|topic| !topic.cold_queue_ids(&self.broker.store).is_empty())
-            || session.queue_load_lock.try_lock().is_err()
+            || must_wait_for_replication(&self.broker, principal)
+            || session.send_order_lock.try_lock().is_err()
     }
 
-    /// Loads the cold queues of the topic of `messages`. First waits until the client's earlier
-    /// send requests have loaded their queues, so that the requests stay in order. Fails if there
-    /// is no memory to hold the messages during the wait.
-    async fn wait_for_queues(
+    /// Loads the cold queues of the topic of `messages`, and waits for replication if the user has
+    /// to. First waits for the client's earlier send requests, so that the requests stay in order.
+    /// Fails if there is no memory to hold the messages during the wait.
+    async fn wait_for_store(
         &self,
         principal: &Principal,
         session: &GrpcSession,
         messages: &[Message],
     ) -> Result<(), RequestError> {
         let _memory = Self::reserve_for_wait(session, messages)?;
-        let _order_guard = session.queue_load_lock.lock().await;
+        let _order_guard = session.send_order_lock.lock().await;
 
         let topics = &self.broker.metadata.topics;
         if let Some(topic) = topic_of_first(messages).and_then(|name| topics.get(name)) {
             cold_queues::load_topic(&self.broker, principal.user_name(), &topic).await;
+        }
+
+        while must_wait_for_replication(&self.broker, principal) {
+            tokio::time::sleep(PACING_PAUSE).await;
         }
         Ok(())
     }

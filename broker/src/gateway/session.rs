@@ -299,8 +299,8 @@ pub(super) struct GrpcSession {
     /// as a send request uses it.
     throttle_queues: Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>,
     /// A fair lock that keeps the client's send requests in order while they wait for [cold
-    /// queues](crate::cold_queues) to be loaded.
-    pub(super) queue_load_lock: tokio::sync::Mutex<()>,
+    /// queues](crate::cold_queues) to be loaded, or for replication.
+    pub(super) send_order_lock: tokio::sync::Mutex<()>,
     pub(super) forwarder: Mutex<ClientForwarder>,
     /// Whether [`Self::forwarder`] may have a link to the master. While this is false, a broker
     /// that is itself the master does not need to lock the forwarder.
@@ -421,7 +421,7 @@ impl GrpcSession {
             has_forwarded_to_master: AtomicBool::new(false),
             throttled_bytes: AtomicUsize::new(0),
             throttle_queues: Mutex::default(),
-            queue_load_lock: tokio::sync::Mutex::default(),
+            send_order_lock: tokio::sync::Mutex::default(),
             lite_subscription_lock: tokio::sync::Mutex::default(),
             other_master_connections: GroupLinks::for_client(group_links, user_memory),
             receive_round_robin_counter: AtomicUsize::new(0),

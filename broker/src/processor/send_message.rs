@@ -23,6 +23,7 @@ use super::{RemotingConnectionState, pop, queue_load};
 use crate::append::static_topics::translate_send;
 use crate::authorization::Principal;
 use crate::context::BrokerContext;
+use crate::send::backlog_shares::{PACING_PAUSE, must_wait_for_replication};
 use crate::send::put::{
     AppendedMessage, MessageAppender, ProducerHandle, ProducerSendRequest, ResolvedTopic,
     wait_for_new_topic,
@@ -37,8 +38,9 @@ const VERSION_MAX_RECONSUME_TIMES: i32 = 121;
 /// response later.
 ///
 /// A request is deferred and tried again later if it exceeds a quota, needs a [cold
-/// queue](crate::cold_queues), or arrives during a master election. For any other refusal, the
-/// error response is written to `out` immediately.
+/// queue](crate::cold_queues), [must wait for replication](must_wait_for_replication), or arrives
+/// during a master election. For any other refusal, the error response is written to `out`
+/// immediately.
 pub(super) fn send(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
@@ -47,6 +49,11 @@ pub(super) fn send(
     request: &RemotingRequestView<'_>,
     out: &mut BytesMut,
 ) {
+    if must_wait_for_replication(broker, principal) {
+        local.throttled_sends.keep_charge_if_charged();
+        return connection.defer_request(PACING_PAUSE);
+    }
+
     // `local`, the connection's state, caches the configuration and the topic table. Take both out
     // and put them back at the end, because cloning the `Arc`s would update their reference counts
     // for each message.

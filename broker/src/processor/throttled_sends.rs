@@ -177,6 +177,14 @@ impl ThrottledSends {
         self.current_send.keeps_charge = true;
     }
 
+    /// Like [`Self::keep_charge`], for a request that is deferred before its quota check. An earlier
+    /// attempt may have charged it.
+    pub(super) fn keep_charge_if_charged(&mut self) {
+        if self.current_send.is_charged {
+            self.keep_charge();
+        }
+    }
+
     /// Whether the send request that is being served comes from its topic's queue of throttled
     /// requests.
     pub(super) fn is_serving_queued_send(&self) -> bool {

@@ -2,16 +2,33 @@
 //! users.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::ack::SendAckLevel;
-use broker_core::send_backlog::{BacklogShares, BacklogSize, MAX_UNCOMMITTED_BYTES, SendRun};
+use broker_core::send_backlog::{
+    BacklogShares, BacklogSize, MAX_UNCOMMITTED_BYTES, PACING_BYTES, SendRun,
+};
 use config::broker::BrokerConfig;
 use store::AppendResult;
 
 use crate::authorization::Principal;
 
-/// A user's send request or transaction commit at a time when a backlog is large enough to be counted by user.
+/// How often a send request checks whether it [must still wait](must_wait_for_replication).
+pub(crate) const PACING_PAUSE: Duration = Duration::from_millis(2);
+
+/// Whether the next send request of `principal` must wait until a dledger group has committed more
+/// of that user's earlier messages. A request that would be refused anyway does not wait.
+#[inline]
+pub(crate) fn must_wait_for_replication(broker: &BrokerState, principal: &Principal) -> bool {
+    principal.user_name().is_some()
+        && broker.node.settings.dledger.is_some()
+        && BackloggedSend::of(broker, &broker.node.settings.raw_config, principal)
+            .is_some_and(|send| send.is_ahead_of_replication())
+}
+
+/// A user's send request or transaction commit at a time when a backlog is large enough to be
+/// counted by user.
 pub(crate) struct BackloggedSend<'a> {
     broker: &'a BrokerState,
     user: &'a Arc<str>,
@@ -68,11 +85,24 @@ impl<'a> BackloggedSend<'a> {
         self.has_room_in(&self.broker.send_backlogs.uncommitted, self.uncommitted)
     }
 
+    #[cold]
+    fn is_ahead_of_replication(&self) -> bool {
+        let shares = &self.broker.send_backlogs.uncommitted;
+        let user_bytes = shares.user_bytes(self.user, self.uncommitted, self.durable_offsets());
+        user_bytes >= PACING_BYTES
+            && self.broker.accepts_sends().is_ok()
+            && self.broker.store.writable().is_ok()
+    }
+
     fn has_room_in(&self, shares: &BacklogShares, size: BacklogSize) -> bool {
+        shares.has_room(self.user, size, self.durable_offsets())
+    }
+
+    /// Returns a function from each level to the log position up to which messages have reached it.
+    fn durable_offsets(&self) -> impl Fn(SendAckLevel) -> u64 {
         let marks = self.broker.store.watermarks();
         let replicated = self.broker.replicas.replicated_position();
-        let durable_offset = |level: SendAckLevel| level.durable_offset(&marks, replicated);
-        shares.has_room(self.user, size, durable_offset)
+        move |level: SendAckLevel| level.durable_offset(&marks, replicated)
     }
 
     /// Counts the send after its messages were appended. `in_flight_bytes` is what the request adds

@@ -212,6 +212,9 @@ impl ConnectionTaskSet {
     ///
     /// Returns the limit that was reached, if no existing connection can be closed to make room.
     pub fn make_room(&mut self) -> Result<ConnectionSlot, ConnectionLimit> {
+        // During a burst of connections, the caller may not have joined the tasks that have ended.
+        while self.tasks.len() >= self.max_connections && self.tasks.try_join_next().is_some() {}
+
         let is_port_full = self.tasks.len() >= self.max_connections;
         if is_port_full {
             if !self.eviction_queue.lock().evict() {
@@ -307,6 +310,17 @@ mod tests {
         };
         set.spawn([10, 0, 0, host].into(), || false, task);
         sender
+    }
+
+    #[tokio::test]
+    async fn a_connection_that_has_ended_takes_no_room() {
+        let mut connections = ConnectionTaskSet::for_servers(1);
+        for _ in 0..3 {
+            let slot = connections.make_room().unwrap();
+            let peer = IpAddr::from([127, 0, 0, 1]);
+            connections.spawn(peer, || false, async move { drop(slot) });
+            tokio::task::yield_now().await;
+        }
     }
 
     #[tokio::test]

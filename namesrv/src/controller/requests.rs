@@ -27,6 +27,7 @@ use protocol::{RemotingCommand, request_code as request, response_code as respon
 use remoting::server::{RemotingRequestView, RemotingService};
 use remoting::signature::{ACCESS_KEY, RequestSignatureFields, SigningKey};
 use remoting::{Connection, InvokeError, LogThrottle, RemotingClient, SignInThrottle, TlsContext};
+use runtime::event_loop::{EventLoop, TimeShare};
 use runtime::sync::Mutex;
 use runtime::sync::mpsc::Sender;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -189,6 +190,10 @@ pub(crate) struct ControllerRequestProcessor {
     /// Limits the total size of waiting read requests. Anyone can send read requests without an
     /// account, so they have their own limit, which keeps them from crowding out other requests.
     pending_read_permits: Arc<Semaphore>,
+    /// Runs the read requests in [`Self::read_time_share`], so that they take turns with all other
+    /// work of the process.
+    event_loop: EventLoop,
+    read_time_share: TimeShare,
     pending_raft_message_permits: Arc<Semaphore>,
     pending_change_permits: Arc<Semaphore>,
     sign_in_throttle: SignInThrottle,
@@ -215,6 +220,8 @@ impl ControllerRequestProcessor {
             tasks: TaskTracker::new(),
             shutdown,
             pending_read_permits: limit(),
+            event_loop: EventLoop::default(),
+            read_time_share: TimeShare::unique(),
             pending_raft_message_permits: limit(),
             pending_change_permits: limit(),
             sign_in_throttle: SignInThrottle::default(),
@@ -428,13 +435,20 @@ impl ControllerRequestProcessor {
         let connection = Arc::clone(connection);
         let code = view.header.code;
         let target = view.reply_key();
-        runtime::task::spawn_tracked(&self.tasks, async move {
+        let task = self.tasks.track_future(async move {
             let _permit = permit;
             if let Some(result) = this.shutdown.run_until_cancelled(work).await {
                 let reply = result.unwrap_or_else(|error| this.refusal(code, &error));
                 connection.send(&reply.reply_to(&target));
             }
         });
+
+        let time_share = if READS.contains(&code) {
+            self.read_time_share
+        } else {
+            TimeShare::UNLIMITED
+        };
+        self.event_loop.spawn_in_share(time_share, task);
     }
 
     /// Builds the response for an error. If the request failed because this name server is a

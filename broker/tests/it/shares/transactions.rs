@@ -1,7 +1,11 @@
-//! The work that one user can cause with transactions is bounded.
+//! The work that one user can cause with transactions and uncommitted messages is bounded.
 
+use std::time::Duration;
+
+use ::grpc::message::SystemProperties;
 use broker::BrokerSettings;
 use broker_core::metadata::topic::TRANS_HALF_TOPIC;
+use broker_core::send_backlog::PACING_BYTES;
 use config::broker::FlushDiskType;
 use harness::{DiskFault, DiskOperation, SimulatedDisk};
 use protocol::message::MessageId;
@@ -58,17 +62,17 @@ async fn a_commit_without_permission_does_not_copy_the_half_message() {
     rig.broker.shutdown().await;
 }
 
-#[apply(simulated_test!)]
-async fn one_user_cannot_use_up_the_uncommitted_bytes_with_transaction_commits() {
-    const BODY_BYTES: usize = 40_000;
-    const LIMIT_BYTES: usize = 1 << 20;
+/// Starts a dledger group of one member, which commits only what its disk has synced.
+async fn start_dledger(max_in_flight_bytes: usize) -> (SharedBroker, Arc<SimulatedDisk>) {
     let directory = tempfile::tempdir().unwrap();
     let config = BrokerConfig {
         enable_dleger_commit_log: true,
         d_leger_peers: format!("n0-127.0.0.1:{}", free_port()),
         d_leger_self_id: "n0".to_owned(),
         flush_disk_type: FlushDiskType::SyncFlush,
-        max_in_flight_bytes: LIMIT_BYTES as i64,
+        grpc_server_port: free_port(),
+        mapped_file_size_commit_log: 32 << 20,
+        max_in_flight_bytes: max_in_flight_bytes as i64,
         ..secured(small_config(directory.path()))
     };
     let settings = BrokerSettings::new(config).unwrap();
@@ -80,8 +84,51 @@ async fn one_user_cannot_use_up_the_uncommitted_bytes_with_transaction_commits()
         has_root && broker.state.accepts_sends().is_ok()
     })
     .await;
+    (SharedBroker::with_users(broker, directory).await, disk)
+}
 
-    let rig = SharedBroker::with_users(broker, directory).await;
+#[apply(simulated_test!)]
+async fn a_user_who_is_ahead_of_replication_waits_and_loses_no_message() {
+    const BODY_BYTES: usize = 500_000;
+    const MESSAGE_COUNT: i64 = 40;
+    let (rig, disk) = start_dledger(256 << 20).await;
+    let store = &rig.broker.state.store;
+    let (_client, connection) = rig.connect("noisy", max_offset()).await.unwrap();
+    let (grpc_client, _) = rig.grpc_client("noisy", "c".to_owned()).await;
+    let uncommitted_bytes = || (store.appended_offset() - store.confirm_offset()) as usize;
+
+    disk.faults.begin(DiskOperation::SyncData, DiskFault::Hang);
+    for _ in 0..MESSAGE_COUNT {
+        connection.oneway(send_request("T", 0, 1, "", &vec![7; BODY_BYTES]));
+    }
+    eventually("a backlog", async || uncommitted_bytes() > 2 * PACING_BYTES).await;
+
+    let check_backlog = async {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        let backlog_bytes = uncommitted_bytes();
+        assert!(backlog_bytes < 2 * (PACING_BYTES + BODY_BYTES));
+        assert_eq!(rig.broker.state.pending_send_acks.waiting(), 0);
+
+        let send = send_request("T", 0, 1, "", b"body");
+        assert!(rig.is_waiting(&rig.client("quiet"), send).await);
+        disk.faults.end();
+    };
+    let grpc_send = grpc_client.send("T", "body", SystemProperties::default());
+    let (entry, ()) = tokio::join!(grpc_send, check_backlog);
+
+    assert_eq!(entry.status.unwrap().code, grpc_code::OK);
+    eventually("all are stored", async || {
+        store.max_offset("T", 0) == MESSAGE_COUNT + 2
+    })
+    .await;
+    rig.broker.shutdown().await;
+}
+
+#[apply(simulated_test!)]
+async fn one_user_cannot_use_up_the_uncommitted_bytes_with_transaction_commits() {
+    const BODY_BYTES: usize = 40_000;
+    const LIMIT_BYTES: usize = 1 << 20;
+    let (rig, disk) = start_dledger(LIMIT_BYTES).await;
     let noisy = rig.client("noisy");
     let quiet = rig.client("quiet");
     let quiet_commit = commit(&quiet.call(half_message(BODY_BYTES)).await);
