@@ -184,7 +184,12 @@ impl GrpcTestClient {
         (reports, commands, first.settings.unwrap())
     }
 
-    async fn send(&self, topic: &str, body: &str, system: SystemProperties) -> SendResultEntry {
+    pub(crate) async fn send(
+        &self,
+        topic: &str,
+        body: &str,
+        system: SystemProperties,
+    ) -> SendResultEntry {
         let message = Message {
             topic: Some(Resource::named(topic)),
             system_properties: Some(SystemProperties {
