@@ -15,7 +15,7 @@ use super::*;
 const TOPIC: &str = "own";
 const FIFO: &str = "+message.type=FIFO";
 const KEYS: usize = 16;
-const OTHER_ACCOUNT: &str = "- {accessKey: other, secretKey: secret-1, topicPerms: [own=PUB]}\n";
+const OTHER_ACCOUNT: &str = "- {accessKey: another, secretKey: secret-1, topicPerms: [own=PUB]}\n";
 
 /// A broker name and a queue id.
 type QueuePlace = (&'static str, i32);
@@ -511,7 +511,7 @@ async fn beyond_the_limit_of_links_the_clients_of_a_user_share_one_link() {
     // Another user does not share that link.
     let port = first.node.config().grpc_server_port;
     let client = GrpcTestClient::connect(port, "10").await;
-    let client = client.signed_as("other");
+    let client = client.signed_as("another");
     let sent = client.send(TOPIC, "m", of_group(&key)).await;
     assert_eq!(sent.status.unwrap().code, code::OK);
     assert_eq!(owner.node.open_connections(), before + 5);

@@ -71,7 +71,6 @@ async fn start_dledger(max_in_flight_bytes: usize) -> (SharedBroker, Arc<Simulat
         d_leger_self_id: "n0".to_owned(),
         flush_disk_type: FlushDiskType::SyncFlush,
         grpc_server_port: free_port(),
-        mapped_file_size_commit_log: 32 << 20,
         max_in_flight_bytes: max_in_flight_bytes as i64,
         ..secured(small_config(directory.path()))
     };
