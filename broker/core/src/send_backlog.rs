@@ -24,6 +24,8 @@ pub const PACING_BYTES: usize = 4 * 1024 * 1024;
 /// A [`SendRun`] takes no more messages once it has this part of the limit. This bounds the number
 /// of runs, and the error that comes from counting a run until its last message is durable.
 const RUNS_PER_LIMIT: usize = 32;
+/// A [`SendRun`] also ends at this size, so that this error is small compared with [`PACING_BYTES`].
+const RUN_BYTES: usize = PACING_BYTES / 8;
 
 /// The current size of a backlog of all users together, and its limit.
 #[derive(Clone, Copy, Debug)]
@@ -95,7 +97,7 @@ impl BacklogShares {
         let mut runs_by_user = self.0.lock();
         let runs = runs_by_user.entry(Arc::clone(user)).or_default();
         match runs.iter_mut().rfind(|run| run.level == message.level) {
-            Some(run) if run.bytes < size.limit / RUNS_PER_LIMIT => {
+            Some(run) if run.bytes < (size.limit / RUNS_PER_LIMIT).min(RUN_BYTES) => {
                 run.end_phy_offset = run.end_phy_offset.max(message.end_phy_offset);
                 run.bytes += message.bytes;
             }

@@ -38,7 +38,7 @@ use crate::blocking::run_blocking;
 use crate::cold_queues;
 use crate::forward::{ForwardPolicy, MasterLink, is_serving_master};
 use crate::request_error::{RequestError, busy};
-use crate::send::backlog_shares::{PACING_PAUSE, must_wait_for_replication};
+use crate::send::backlog_shares::{MAX_PACING_WAIT, PACING_PAUSE, must_wait_for_replication};
 use crate::send::light_queue_limit::LightQueueCounter;
 use crate::send::put::{
     MessageAppender, ProducerHandle, ProducerSendRequest, PutMessageBuffers, wait_for_new_topic,
@@ -447,7 +447,8 @@ impl GrpcGateway {
 
     /// Loads the cold queues of the topic of `messages`, and waits for replication if the user has
     /// to. First waits for the client's earlier send requests, so that the requests stay in order.
-    /// Fails if there is no memory to hold the messages during the wait.
+    /// Fails if there is no memory to hold the messages during the wait, or if the user is still
+    /// ahead of replication after [`MAX_PACING_WAIT`].
     async fn wait_for_store(
         &self,
         principal: &Principal,
@@ -455,6 +456,7 @@ impl GrpcGateway {
         messages: &[Message],
     ) -> Result<(), RequestError> {
         let _memory = Self::reserve_for_wait(session, messages)?;
+        let pacing_deadline = Instant::now() + MAX_PACING_WAIT;
         let _order_guard = session.send_order_lock.lock().await;
 
         let topics = &self.broker.metadata.topics;
@@ -463,6 +465,9 @@ impl GrpcGateway {
         }
 
         while must_wait_for_replication(&self.broker, principal) {
+            if Instant::now() >= pacing_deadline {
+                return Err(busy());
+            }
             tokio::time::sleep(PACING_PAUSE).await;
         }
         Ok(())

@@ -72,6 +72,7 @@ use crate::pop::waiting_send_backs::{SendBackKey, WaitingSendBack};
 use crate::pull::quotas;
 use crate::pull::subscription;
 use crate::request_error::busy;
+use crate::send::backlog_shares::ConnectionPacing;
 use crate::send::put::PutMessageBuffers;
 
 impl RequestError {
@@ -130,6 +131,7 @@ pub struct RemotingConnectionState {
     skips_namespace: bool,
     quota_permits: ConnectionQuotaPermits,
     throttled_sends: ThrottledSends,
+    pacing: ConnectionPacing,
     queue_load: Option<Arc<queue_load::QueueLoad>>,
     forwarder: ClientForwarder,
 }

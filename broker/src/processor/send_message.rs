@@ -17,13 +17,15 @@ use protocol::response_code;
 use protocol::send::SendHeader;
 use remoting::Connection;
 use remoting::server::RemotingRequestView;
+use tokio::time::Instant;
 
 use super::handler::RequestError;
 use super::{RemotingConnectionState, pop, queue_load};
 use crate::append::static_topics::translate_send;
 use crate::authorization::Principal;
 use crate::context::BrokerContext;
-use crate::send::backlog_shares::{PACING_PAUSE, must_wait_for_replication};
+use crate::request_error::busy;
+use crate::send::backlog_shares::{PacingStep, must_wait_for_replication};
 use crate::send::put::{
     AppendedMessage, MessageAppender, ProducerHandle, ProducerSendRequest, ResolvedTopic,
     wait_for_new_topic,
@@ -50,8 +52,24 @@ pub(super) fn send(
     out: &mut BytesMut,
 ) {
     if must_wait_for_replication(broker, principal) {
-        local.throttled_sends.keep_charge_if_charged();
-        return connection.defer_request(PACING_PAUSE);
+        let is_oneway = request.header.is_oneway();
+        match local
+            .pacing
+            .step(request.frame_len, is_oneway, Instant::now())
+        {
+            PacingStep::Pause(pause) => {
+                local.throttled_sends.keep_charge_if_charged();
+                return connection.defer_request(pause);
+            }
+            PacingStep::Refuse => {
+                let refusal = busy();
+                broker.node.metrics.failed_sends.record(refusal.code);
+                return refusal.write_send(broker, request, out);
+            }
+            PacingStep::Serve => {}
+        }
+    } else {
+        local.pacing.end_wait();
     }
 
     // `local`, the connection's state, caches the configuration and the topic table. Take both out

@@ -11,11 +11,62 @@ use broker_core::send_backlog::{
 };
 use config::broker::BrokerConfig;
 use store::AppendResult;
+use tokio::time::Instant;
 
 use crate::authorization::Principal;
 
-/// How often a send request checks whether it [must still wait](must_wait_for_replication).
+/// The shortest pause of a send request that [must wait](must_wait_for_replication).
 pub(crate) const PACING_PAUSE: Duration = Duration::from_millis(2);
+/// The longest time for which a send request waits for replication. Stock producers give up after
+/// 3 s.
+pub(crate) const MAX_PACING_WAIT: Duration = Duration::from_secs(1);
+/// A remoting request is authenticated again after each pause, so its pause is 1 ms longer for each
+/// this many bytes.
+const BYTES_PER_PAUSE_MS: usize = 128 << 10;
+
+/// What happens to a remoting send request that must wait for replication.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum PacingStep {
+    Pause(Duration),
+    /// The request has waited long enough, and is served because it cannot be refused.
+    Serve,
+    Refuse,
+}
+
+/// Limits how long a remoting connection waits for replication.
+#[derive(Debug, Default)]
+pub(crate) struct ConnectionPacing {
+    waiting_since: Option<Instant>,
+}
+
+impl ConnectionPacing {
+    /// Records that a send request did not have to wait.
+    #[inline]
+    pub(crate) fn end_wait(&mut self) {
+        self.waiting_since = None;
+    }
+
+    /// Decides about a send request of `frame_len` bytes that must wait.
+    ///
+    /// Once the connection has waited for [`MAX_PACING_WAIT`], its requests are refused at once for
+    /// the same time. Otherwise each request in its socket would wait in turn.
+    #[cold]
+    pub(crate) fn step(&mut self, frame_len: usize, is_oneway: bool, now: Instant) -> PacingStep {
+        self.waiting_since
+            .take_if(|since| now >= *since + 2 * MAX_PACING_WAIT);
+        let waiting_since = *self.waiting_since.get_or_insert(now);
+
+        if now < waiting_since + MAX_PACING_WAIT {
+            let extra_pause = Duration::from_millis((frame_len / BYTES_PER_PAUSE_MS) as u64);
+            PacingStep::Pause(PACING_PAUSE + extra_pause)
+        } else if is_oneway {
+            self.end_wait();
+            PacingStep::Serve
+        } else {
+            PacingStep::Refuse
+        }
+    }
+}
 
 /// Whether the next send request of `principal` must wait until a dledger group has committed more
 /// of that user's earlier messages. A request that would be refused anyway does not wait.
@@ -142,5 +193,32 @@ impl<'a> BackloggedSend<'a> {
             let shares = &self.broker.send_backlogs.uncommitted;
             shares.add(self.user, self.uncommitted, records);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_connection_waits_for_replication_only_for_a_limited_time() {
+        let start = Instant::now();
+        let pause = PacingStep::Pause(PACING_PAUSE);
+
+        let mut pacing = ConnectionPacing::default();
+        let mut step_at = |waits: u32| pacing.step(100, false, start + waits * MAX_PACING_WAIT);
+        assert_eq!(step_at(0), pause);
+        assert_eq!(
+            [step_at(1), step_at(1)],
+            [PacingStep::Refuse, PacingStep::Refuse]
+        );
+        assert_eq!(step_at(2), pause);
+
+        // A oneway request is never refused, and the next one waits again.
+        let mut pacing = ConnectionPacing::default();
+        let mut step_at = |waits: u32| pacing.step(100, true, start + waits * MAX_PACING_WAIT);
+        assert_eq!(step_at(0), pause);
+        assert_eq!(step_at(1), PacingStep::Serve);
+        assert_eq!(step_at(1), pause);
     }
 }
