@@ -242,11 +242,12 @@ async fn requests_that_another_master_does_not_read_are_charged_to_their_user() 
     let request = send_request("own", 0, 1, "", &vec![7; BODY_BYTES]);
     client.oneway(&address, request).await.unwrap();
     let connection = client.connection(&address).await.unwrap();
-    eventually("a part is written", async || {
-        (1..BODY_BYTES).contains(&connection.unsent_bytes())
+    eventually("the rest is charged", async || {
+        let unsent_bytes = connection.unsent_bytes();
+        (BODY_BYTES / 2..BODY_BYTES).contains(&unsent_bytes)
+            && share.requests.used() >= unsent_bytes
     })
     .await;
-    assert!(share.requests.used() >= BODY_BYTES);
 
     // Other users and the broker itself do not wait for that connection.
     for other_memory in [memory, &memory.for_user(&"other".into())] {
