@@ -130,7 +130,11 @@ impl FakeServers {
                 .with_ext("configHash", hash.clone())
                 .with_body(told(&server.values)),
             request_code::GET_BROKER_RUNTIME_INFO => done.json_body(&KVTable {
-                table: [("brokerVersionDesc".to_owned(), "V4_9_8".to_owned())].into(),
+                table: [
+                    ("brokerVersionDesc".to_owned(), "V4_9_8".to_owned()),
+                    ("commitLogMinOffset".to_owned(), "0".to_owned()),
+                ]
+                .into(),
             }),
             // All brokers have the same topic. The operator asks for the topics before it restarts
             // several masters in parallel.
