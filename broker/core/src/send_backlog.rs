@@ -24,7 +24,8 @@ pub const PACING_BYTES: usize = 4 * 1024 * 1024;
 /// A [`SendRun`] takes no more messages once it has this part of the limit. This bounds the number
 /// of runs, and the error that comes from counting a run until its last message is durable.
 const RUNS_PER_LIMIT: usize = 32;
-/// A [`SendRun`] also ends at this size, so that this error is small compared with [`PACING_BYTES`].
+/// A [`SendRun`] also ends at this size. A run counts in full until its last message is durable, so
+/// it must be small compared with [`PACING_BYTES`].
 const RUN_BYTES: usize = PACING_BYTES / 8;
 
 /// The current size of a backlog of all users together, and its limit.

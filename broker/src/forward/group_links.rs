@@ -2,8 +2,8 @@
 //!
 //! Each client has its own links for its messages. On a shared link, a client that is throttled by
 //! a quota would hold up the other clients. Clients share a link only once the process or their
-//! user has reached its limit of links. Ordinary users never share a link with each other, because
-//! a master charges a whole connection to one user.
+//! user has reached its limit of links. Each ordinary user has its own shared links, because a
+//! master charges a whole connection to one user.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -20,11 +20,11 @@ pub(crate) const PACING_PAUSE: Duration = Duration::from_millis(2);
 /// The longest time for which a send request waits for replication. Stock producers give up after
 /// 3 s.
 pub(crate) const MAX_PACING_WAIT: Duration = Duration::from_secs(1);
-/// A remoting request is authenticated again after each pause, so its pause is 1 ms longer for each
-/// this many bytes.
+/// A remoting request is authenticated again after each pause, so a large request pauses longer.
+/// Its pause in milliseconds grows by its length divided by this number.
 const BYTES_PER_PAUSE_MS: usize = 128 << 10;
 
-/// What happens to a remoting send request that must wait for replication.
+/// The decision about a remoting send request that must wait for replication.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum PacingStep {
     Pause(Duration),

@@ -107,7 +107,7 @@ struct Ledger {
 pub(crate) struct TableShares {
     /// The name of the table in error messages.
     table: &'static str,
-    /// What error messages advise the user to do.
+    /// The advice that error messages give to the user.
     remedy: &'static str,
     default_limit: usize,
     /// How many entries fit into the table's part of the memory limit.
