@@ -8,6 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
+use std::io::{ErrorKind, Write};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -526,10 +527,20 @@ async fn sends_that_fail_are_counted_by_status() {
 #[tokio::test]
 async fn full_disk_raises_all_signals() {
     let cluster = Cluster::start(Mode::Single, false).await;
+    // The broker preallocates its files in the background, so the free space can shrink at any time.
     let fill = async || {
-        let disk = rustix::fs::statvfs(&cluster.directory).unwrap();
-        let bytes = (disk.f_bavail - disk.f_blocks / 20) * disk.f_frsize;
-        fs::write(cluster.directory.join("ballast"), vec![1; bytes as usize]).unwrap();
+        let mut ballast = File::create(cluster.directory.join("ballast")).unwrap();
+        let chunk = vec![1; 64 << 10];
+        loop {
+            let disk = rustix::fs::statvfs(&cluster.directory).unwrap();
+            if disk.f_bavail <= disk.f_blocks / 20 {
+                return;
+            }
+            match ballast.write_all(&chunk) {
+                Err(error) if error.kind() == ErrorKind::StorageFull => return,
+                result => result.unwrap(),
+            }
+        }
     };
     let signals = signals(
         Reason::StoreNotWritable,
