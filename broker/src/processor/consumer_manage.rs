@@ -598,7 +598,16 @@ pub(crate) fn search_offset_by_timestamp(
     offset_response(offset)
 }
 
-/// GET_MAX_OFFSET (30). May read from disk.
+/// Whether the offsets of the request's queue may have to be read from disk. An invalid request
+/// names no queue, and is refused without a read.
+pub(super) fn may_read_offsets_from_disk(broker: &BrokerState, request: &RemotingCommand) -> bool {
+    let (Ok(topic), Ok(queue_id)) = (request.text("topic"), queue_of(broker, request)) else {
+        return false;
+    };
+    store::is_light_queue(topic) || broker.store.is_queue_cold(topic, queue_id)
+}
+
+/// GET_MAX_OFFSET (30). [May read from disk](may_read_offsets_from_disk).
 pub(crate) fn get_max_offset(
     broker: &Arc<BrokerState>,
     principal: &Principal,
@@ -613,9 +622,10 @@ pub(crate) fn get_max_offset(
     offset_response(max)
 }
 
-/// GET_MIN_OFFSET (31). May read from disk.
+/// GET_MIN_OFFSET (31). [May read from disk](may_read_offsets_from_disk).
 pub(crate) fn get_min_offset(
     broker: &Arc<BrokerState>,
+    _principal: &Principal,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let topic = request.text("topic")?;

@@ -534,7 +534,14 @@ fn dispatch(
                 strip_namespace(serve(&state, r))
             });
         }
-        RequestCodeHandler::BlockingWithPrincipal(serve) => {
+        RequestCodeHandler::InlineUnlessCold(serve)
+            if !consumer_manage::may_read_offsets_from_disk(broker, &command) =>
+        {
+            let response = strip_namespace(serve(broker, principal, &command));
+            respond_inline(&reply_to(request, response), out);
+        }
+        RequestCodeHandler::BlockingWithPrincipal(serve)
+        | RequestCodeHandler::InlineUnlessCold(serve) => {
             let state = Arc::clone(broker);
             let principal = principal.clone();
             serve_blocking(context, sender, route, request, command, out, move |r| {

@@ -53,6 +53,9 @@ pub(super) enum RequestCodeHandler {
     BlockingWithPrincipal(
         fn(&Arc<BrokerState>, &Principal, &RemotingCommand) -> RequestHandlerResult,
     ),
+    /// Like `Inline`, for functions that only look up the offsets of the request's queue. If that
+    /// queue is [cold](crate::cold_queues), the function runs on a thread that may block.
+    InlineUnlessCold(fn(&Arc<BrokerState>, &Principal, &RemotingCommand) -> RequestHandlerResult),
     /// Like `BlockingWithPrincipal`, but the function also gets the connection's id. With that id,
     /// the broker can later send its own requests over the connection.
     BlockingWithConnectionId(
@@ -120,6 +123,13 @@ impl RequestDispatchEntry {
         ) -> RequestHandlerResult,
     ) -> Self {
         Self::new(code, RequestCodeHandler::InlineWithConnection(serve))
+    }
+
+    const fn inline_unless_cold(
+        code: i32,
+        serve: fn(&Arc<BrokerState>, &Principal, &RemotingCommand) -> RequestHandlerResult,
+    ) -> Self {
+        Self::new(code, RequestCodeHandler::InlineUnlessCold(serve))
     }
 
     const fn blocking(
@@ -281,13 +291,10 @@ const ROUTES: &[RequestDispatchEntry] = &[
     )
     .forward(ForwardPolicy::IfUndecided)
     .needs(RequiredPermission::topic(A::GET).or_consumer()),
-    RequestDispatchEntry::blocking_with_principal(
-        code::GET_MAX_OFFSET,
-        consumer_manage::get_max_offset,
-    )
-    .forward(ForwardPolicy::IfUndecided)
-    .needs(RequiredPermission::topic(A::GET).or_consumer()),
-    RequestDispatchEntry::blocking(code::GET_MIN_OFFSET, consumer_manage::get_min_offset)
+    RequestDispatchEntry::inline_unless_cold(code::GET_MAX_OFFSET, consumer_manage::get_max_offset)
+        .forward(ForwardPolicy::IfUndecided)
+        .needs(RequiredPermission::topic(A::GET).or_consumer()),
+    RequestDispatchEntry::inline_unless_cold(code::GET_MIN_OFFSET, consumer_manage::get_min_offset)
         .forward(ForwardPolicy::IfUndecided)
         .needs(RequiredPermission::topic(A::GET).or_consumer()),
     RequestDispatchEntry::blocking(
