@@ -68,6 +68,9 @@ const DLQ_QUEUES: i32 = 1;
 /// Maximum number of messages in one batch. Without a limit, one frame with empty messages could
 /// create a million records.
 const MAX_BATCH_MESSAGES: usize = 65_536;
+/// A batch of more than this many bytes can have so many messages that appending them takes tens of
+/// milliseconds. Another thread serves the other connections during that time.
+const LARGE_BATCH_BYTES: usize = 128 << 10;
 /// The two bits of `sysFlag` that mark a message of a transaction.
 const TRANSACTION_BITS: i32 = 0xC;
 
@@ -235,10 +238,12 @@ impl<'a> MessageAppender<'a> {
         quotas::admit_send(self.broker, request, &topic)?;
         let was_topic_registered = topic.is_registered();
 
-        let mut stored = if request.is_batch {
+        let mut stored = if !request.is_batch {
+            self.put_one(scratch, request, topic, queue_id)?
+        } else if request.body.len() <= LARGE_BATCH_BYTES {
             self.put_batch(scratch, request, topic, queue_id)?
         } else {
-            self.put_one(scratch, request, topic, queue_id)?
+            runtime::task::block_in_place(|| self.put_batch(scratch, request, topic, queue_id))?
         };
 
         if let Some(send) = &backlogged_send {
@@ -858,17 +863,23 @@ impl<'a> MessageAppender<'a> {
         scanned: &mut ScannedProperties,
         buffer: &mut Vec<u8>,
     ) -> Result<(), RequestError> {
-        let needs_rewrite = scanned.has_reserved_property
-            || scanned.is_transactional
-            || scanned.unique_key.is_empty();
-        if needs_rewrite {
-            let rewritten = self.rewrite_batch_properties(properties, scanned)?;
+        let start = buffer.len();
+        if scanned.has_reserved_property || scanned.is_transactional {
+            let rewritten = rewrite_batch_properties(properties, scanned)?;
             *scanned = scan(&rewritten);
             buffer.extend_from_slice(&rewritten);
         } else {
             buffer.extend_from_slice(properties);
         }
         close_properties(buffer);
+
+        // The new key is the last value. Only a separator follows it.
+        if scanned.unique_key.is_empty() {
+            let key = self.broker.node.next_unique_key();
+            push_property(buffer, "UNIQ_KEY", key.as_bytes());
+            let key_end = buffer.len() - 1 - start;
+            scanned.unique_key = key_end - key.len()..key_end;
+        }
         Ok(())
     }
 
@@ -926,35 +937,6 @@ impl<'a> MessageAppender<'a> {
             return Err(illegal_batch("messages of a batch cannot be delayed"));
         }
         Ok(scanned)
-    }
-
-    /// Returns the properties to store for one message of a batch. A unique key is added if it is
-    /// missing, and properties that must not be stored are removed.
-    #[inline]
-    fn rewrite_batch_properties(
-        &self,
-        original: &[u8],
-        scanned: &ScannedProperties,
-    ) -> Result<Vec<u8>, RequestError> {
-        let mut properties = original.to_vec();
-        strip_broker_properties(&mut properties)?;
-
-        if scanned.is_transactional {
-            // Remove `TRAN_MSG`. If a consumer later resent this message, the property would begin
-            // a transaction.
-            remove_property(&mut properties, property::TRAN_MSG);
-        }
-
-        // Remove the delay properties. Any delay has already passed, because `check_batch_message`
-        // rejects messages that still have to wait.
-        if scanned.delay_level > 0 {
-            remove_property(&mut properties, "DELAY");
-            remove_properties(&mut properties, TIMER_PROPERTIES);
-        }
-        if scanned.unique_key.is_empty() {
-            self.push_unique_key(&mut properties);
-        }
-        Ok(properties)
     }
 
     /// Returns the queue in which a message is stored. If the queue is [cold](crate::cold_queues),
@@ -1264,6 +1246,29 @@ pub(crate) async fn wait_for_new_topic(broker: &Arc<BrokerState>, topic: &Topic)
         .ok()?;
     topic.set_registered();
     Some(end)
+}
+
+/// Returns the properties of one message of a batch without those that must not be stored.
+fn rewrite_batch_properties(
+    original: &[u8],
+    scanned: &ScannedProperties,
+) -> Result<Vec<u8>, RequestError> {
+    let mut properties = original.to_vec();
+    strip_broker_properties(&mut properties)?;
+
+    if scanned.is_transactional {
+        // Remove `TRAN_MSG`. If a consumer later resent this message, the property would begin a
+        // transaction.
+        remove_property(&mut properties, property::TRAN_MSG);
+    }
+
+    // Remove the delay properties. Any delay has already passed, because `check_batch_message`
+    // rejects messages that still have to wait.
+    if scanned.delay_level > 0 {
+        remove_property(&mut properties, "DELAY");
+        remove_properties(&mut properties, TIMER_PROPERTIES);
+    }
+    Ok(properties)
 }
 
 /// Checks the name of a lite topic against `maxLiteTopicSize`.

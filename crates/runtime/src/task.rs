@@ -2,6 +2,7 @@
 
 use std::io;
 
+use tokio::runtime::RuntimeFlavor;
 #[cfg(not(feature = "simulation"))]
 pub use tokio::runtime::{Handle, Runtime};
 use tokio::task::{AbortHandle, JoinHandle, JoinSet};
@@ -53,6 +54,17 @@ pub fn spawn_blocking<T: Send + 'static>(
     Handle::current().spawn_blocking(work)
 }
 
+/// Runs `work`, which computes for a long time, on this thread. Meanwhile, another thread takes
+/// over the other tasks of this worker and polls the sockets. A runtime with a single thread, such
+/// as that of a simulation, just runs `work`.
+pub fn block_in_place<T>(work: impl FnOnce() -> T) -> T {
+    let flavor = tokio::runtime::Handle::try_current().map(|runtime| runtime.runtime_flavor());
+    match flavor {
+        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
+        _ => work(),
+    }
+}
+
 /// A runtime with timers and sockets, whose tasks run on the thread that calls its `block_on`.
 ///
 /// # Errors
@@ -68,4 +80,26 @@ pub fn current_thread_runtime() -> io::Result<Runtime> {
     #[cfg(feature = "simulation")]
     let runtime = runtime.map(Runtime::native);
     runtime
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn other_tasks_run_while_the_only_worker_blocks_in_place() {
+        let blocking_task = spawn(async {
+            let (sender, receiver) = mpsc::channel();
+            spawn(async move { sender.send(()).unwrap() });
+            block_in_place(|| receiver.recv().unwrap());
+        });
+        blocking_task.await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_runtime_with_one_thread_can_block_in_place() {
+        assert_eq!(block_in_place(|| 1), 1);
+    }
 }
