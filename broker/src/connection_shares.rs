@@ -24,9 +24,16 @@ use crate::authorization::Principal;
 /// clients. With 8, ordinary users together can protect at most seven eighths from being closed.
 const UNPROTECTED_PART_DIVISOR: usize = 8;
 
+/// How many connections clients can have now, given the setting `maxConnections`. The result
+/// changes as the log grows, because fewer file descriptors are then left for clients.
+pub(crate) fn connection_limit(max_connections: i32) -> usize {
+    let configured = usize::try_from(max_connections).unwrap_or(1);
+    configured.min(runtime::descriptors::client_limit())
+}
+
 /// The protected connections of ordinary users.
 pub(crate) struct ConnectionShares {
-    max_connections: usize,
+    max_connections: i32,
     /// How many connections of one user fit into the memory limit.
     user_cap: usize,
     protected: SharedLimit,
@@ -48,9 +55,8 @@ pub(crate) enum ConnectionClaim {
 
 impl ConnectionShares {
     pub(crate) fn new(broker: &BrokerState) -> Self {
-        let configured = broker.node.settings.raw_config.max_connections;
         Self {
-            max_connections: usize::try_from(configured).unwrap_or(1),
+            max_connections: broker.node.settings.raw_config.max_connections,
             user_cap: broker.user_caps.connections,
             protected: SharedLimit::new(0),
         }
@@ -79,10 +85,7 @@ impl ConnectionShares {
 
     /// Like [`Self::try_take`], but ignores the memory limit.
     fn try_take_without_cap(&self, user: &Arc<str>) -> Option<SharePermit> {
-        // The number of descriptors that are left for clients changes as the log grows.
-        let connections = self
-            .max_connections
-            .min(runtime::descriptors::client_limit());
+        let connections = connection_limit(self.max_connections);
         let unprotected = connections.div_ceil(UNPROTECTED_PART_DIVISOR);
         self.protected.set_limit(connections - unprotected);
         self.protected.try_take(Some(user), 1)

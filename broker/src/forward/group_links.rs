@@ -44,11 +44,11 @@ pub(crate) struct GroupLinkPool {
     shared: SharedGroupLinks,
 }
 
-/// Counts a dedicated link toward the limit of the [`GroupLinkPool`], and toward the connections of
-/// its ordinary user, if it has one.
-pub(super) struct DedicatedLinkPermit {
-    _pool_permit: OwnedSemaphorePermit,
-    _user_permit: Option<SharePermit>,
+/// Counts the link of a single client toward the limits that apply to it.
+pub(super) struct LinkPermit {
+    /// Only a link to another broker group counts toward the limit of the [`GroupLinkPool`].
+    pub(super) _pool_permit: Option<OwnedSemaphorePermit>,
+    pub(super) _user_permit: Option<SharePermit>,
 }
 
 impl GroupLinkPool {
@@ -62,13 +62,13 @@ impl GroupLinkPool {
         })
     }
 
-    fn try_take(&self, user: Option<&Arc<str>>) -> Option<DedicatedLinkPermit> {
+    fn try_take(&self, user: Option<&Arc<str>>) -> Option<LinkPermit> {
         let user_permit = match user {
             Some(user) => Some(self.connection_shares.try_take_for_link(user)?),
             None => None,
         };
-        Some(DedicatedLinkPermit {
-            _pool_permit: Arc::clone(&self.permits).try_acquire_owned().ok()?,
+        Some(LinkPermit {
+            _pool_permit: Some(Arc::clone(&self.permits).try_acquire_owned().ok()?),
             _user_permit: user_permit,
         })
     }

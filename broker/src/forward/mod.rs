@@ -35,9 +35,10 @@ use runtime::descriptors::ClientPermit;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use self::group_links::DedicatedLinkPermit;
+use self::group_links::LinkPermit;
 pub(crate) use self::group_links::{GroupLinkPool, GroupLinks, SharedGroupLinks};
 use crate::authorization::Principal;
+use crate::connection_shares::connection_limit;
 use crate::request_error::{RequestError, busy};
 
 /// How long this broker waits for a response from the master of another broker group.
@@ -472,10 +473,8 @@ fn take_link_permit(
         return Ok(links.empty_permit(None));
     }
 
-    // The number of descriptors that are left for clients changes as the log grows.
     let configured = broker.node.settings.raw_config.max_connections;
-    let max_connections = usize::try_from(configured).unwrap_or(1);
-    links.set_limit(max_connections.min(runtime::descriptors::client_limit()));
+    links.set_limit(connection_limit(configured));
     links.try_take(user, 1).ok_or_else(|| {
         unavailable("this broker is not the master, and this user has used up its share of the links to the master (maxConnections)")
     })
@@ -667,10 +666,8 @@ pub(crate) struct MasterLink {
     /// that is still pending on this link fails instead of being acknowledged, because the newer
     /// requests may have overtaken it.
     superseded_signal: CancellationToken,
-    /// Set if this link counts against the limit of the [`GroupLinkPool`].
-    permit: OnceLock<DedicatedLinkPermit>,
-    /// Set if this link counts among its user's links to this group's master.
-    user_permit: OnceLock<SharePermit>,
+    /// Set if this link belongs to a single client, and so counts toward a limit.
+    permit: OnceLock<LinkPermit>,
     /// The permit that counts this link's socket against the file descriptors available to clients.
     descriptor_permit: Option<ClientPermit>,
     /// Makes concurrent calls share one attempt to connect.
@@ -698,7 +695,6 @@ impl MasterLink {
             graceful_close_signal: CancellationToken::new(),
             superseded_signal: CancellationToken::new(),
             permit: OnceLock::new(),
-            user_permit: OnceLock::new(),
             descriptor_permit: ClientPermit::acquire_from_reserve(),
             connect_lock: tokio::sync::Mutex::default(),
         })
@@ -714,7 +710,10 @@ impl MasterLink {
         address: String,
     ) -> Arc<Self> {
         let link = Self::new(broker, client.memory(), broker.node.name(), term, address);
-        link.user_permit.get_or_init(|| user_permit);
+        link.permit.get_or_init(|| LinkPermit {
+            _pool_permit: None,
+            _user_permit: Some(user_permit),
+        });
 
         let handler = client.request_handler();
         link.client.set_handler(move |master, request| {

@@ -30,7 +30,7 @@ use crate::append::group_commit::GroupCommit;
 use crate::append::inner::{queue_of, system_topic};
 use crate::authorization::{Principal, publish_resource};
 use crate::cold_queues;
-use crate::forward::{GroupLinks, is_serving_master};
+use crate::forward::{SharedGroupLinks, is_serving_master};
 use crate::request_error::RequestError;
 
 /// How long records are buffered, so that those of one client can share a trace message.
@@ -126,7 +126,7 @@ pub(super) struct MessageTracer {
     topic: String,
     buffer: Mutex<TraceBuffer>,
     has_records: Notify,
-    master_connections: GroupLinks,
+    master_connections: SharedGroupLinks,
 }
 
 /// The tracer for the calls of one client.
@@ -144,7 +144,7 @@ impl MessageTracer {
             topic: config.msg_trace_topic_name.clone(),
             buffer: Mutex::default(),
             has_records: Notify::new(),
-            master_connections: GroupLinks::default(),
+            master_connections: SharedGroupLinks::default(),
         })
     }
 
@@ -246,10 +246,12 @@ impl MessageTracer {
     /// Forwards trace messages to the master of this broker's group, on behalf of their clients.
     async fn send_to_master(&self, messages: Vec<TraceMessage>) -> Result<(), RequestError> {
         let broker = &self.broker;
-        let links = &self.master_connections;
-        let link = links.get(broker, &self.topic, broker.node.name()).await?;
+        let send = |message: TraceMessage| async move {
+            let links = self
+                .master_connections
+                .of_user(message.sender.user_memory(broker));
+            let link = links.get(broker, &self.topic, broker.node.name()).await?;
 
-        let send = |message: TraceMessage| {
             let (_, properties) = message.properties();
             let header = SendMessageRequestHeader {
                 producer_group: self.topic.clone(),
@@ -261,7 +263,7 @@ impl MessageTracer {
             let request = RemotingCommand::request(request_code::SEND_MESSAGE)
                 .with_header(&header)
                 .with_body(message.body);
-            link.send(broker, &message.sender, request)
+            link.send(broker, &message.sender, request).await
         };
 
         for response in join_all(messages.into_iter().map(send)).await {

@@ -213,7 +213,11 @@ impl ConnectionTaskSet {
     /// Returns the limit that was reached, if no existing connection can be closed to make room.
     pub fn make_room(&mut self) -> Result<ConnectionSlot, ConnectionLimit> {
         // During a burst of connections, the caller may not have joined the tasks that have ended.
-        while self.tasks.len() >= self.max_connections && self.tasks.try_join_next().is_some() {}
+        while self.tasks.len() >= self.max_connections
+            && let Some(ended) = self.tasks.try_join_next()
+        {
+            log_panic(ended);
+        }
 
         let is_port_full = self.tasks.len() >= self.max_connections;
         if is_port_full {
@@ -279,13 +283,18 @@ impl ConnectionTaskSet {
         }
     }
 
-    /// Waits until a task ends. Returns `None` if there are no tasks, and an error if the task
-    /// panicked.
-    pub async fn join_next(&mut self) -> Option<Result<(), JoinError>> {
-        Some(match self.tasks.join_next().await? {
-            Err(error) if error.is_cancelled() => Ok(()),
-            ended => ended,
-        })
+    /// Waits until a task ends, and logs it if the task panicked. Returns `None` if there are no
+    /// tasks.
+    pub async fn join_next(&mut self) -> Option<()> {
+        self.tasks.join_next().await.map(log_panic)
+    }
+}
+
+fn log_panic(ended: Result<(), JoinError>) {
+    if let Err(error) = ended
+        && error.is_panic()
+    {
+        tracing::error!(%error, "a connection's task failed");
     }
 }
 

@@ -56,8 +56,8 @@ pub async fn serve<S: RemotingService>(
         tokio::select! {
             biased;
             () = shutdown.cancelled() => break,
-            Some(ended) = clients.join_next() => log_task_exit(ended),
-            Some(ended) = reserved_for_servers.join_next() => log_task_exit(ended),
+            Some(()) = clients.join_next() => {}
+            Some(()) = reserved_for_servers.join_next() => {}
             accepted = listener.accept() => match accepted {
                 Ok((stream, peer)) => match admit(&mut clients, &mut reserved_for_servers, &config) {
                     Ok(admission) => {
@@ -80,9 +80,7 @@ pub async fn serve<S: RemotingService>(
     drop(listener);
     shared.stop();
     for mut tasks in [clients, reserved_for_servers] {
-        while let Some(ended) = tasks.join_next().await {
-            log_task_exit(ended);
-        }
+        while tasks.join_next().await.is_some() {}
     }
     Ok(())
 }
@@ -177,12 +175,6 @@ fn admit<'a>(
                 first_request_filter: Some(FirstRequestFilter { is_admitted, limit }),
             })
         }
-    }
-}
-
-fn log_task_exit(ended: Result<(), tokio::task::JoinError>) {
-    if let Err(error) = ended {
-        tracing::error!(%error, "a connection's task failed");
     }
 }
 
