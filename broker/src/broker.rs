@@ -57,6 +57,7 @@ use crate::processor::{self, RequestDispatcher};
 use crate::replication::dledger;
 use crate::replication::dledger::service::{DLedgerHandle, DLedgerStartupState};
 use crate::replication::ha::{self, HaService, metadata_sync};
+use crate::replication::repair::{LogRepair, scrub};
 use crate::retention::compaction::CompactionService;
 use crate::transaction::transaction_check;
 use crate::{forward, pull};
@@ -303,6 +304,13 @@ impl Broker {
         warn_of_lost_topics(state);
         persist_metadata(state).await;
 
+        // A broker that is master from the start reads its state records before it can repair them,
+        // so its reads must not wait yet.
+        let repair = LogRepair::new(state);
+        if !state.node.is_master() {
+            repair.hold_reads();
+        }
+
         // Start the services, and accept clients only after that.
         broker
             .start_threads(registrar_inputs, ha_listener)
@@ -311,6 +319,7 @@ impl Broker {
         if let Some(startup) = dledger_startup {
             broker.start_dledger(startup)?;
         }
+        broker.start_repair(repair);
         broker.add_missing_users(users_to_migrate);
         broker.spawn(crate::placement::run(
             Arc::clone(state),
@@ -402,6 +411,20 @@ impl Broker {
             }
         });
         Ok(())
+    }
+
+    /// Starts the repair of the log, and the scrubber.
+    fn start_repair(&self, repair: LogRepair) {
+        repair.hold_reads();
+
+        let context = Arc::clone(&self.context);
+        let stop = self.stop.clone();
+        self.spawn(async move {
+            let repairing = repair.run(context.dledger.get());
+            let scrubbing = scrub(&context.state);
+            stop.run_until_cancelled(futures::future::join(repairing, scrubbing))
+                .await;
+        });
     }
 
     /// Accepts connections, and reloads certificates and accounts when their files change.

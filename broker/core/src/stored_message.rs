@@ -28,7 +28,6 @@ pub fn copy_of<'a>(
         born_host: record.born_host,
         store_host: record.store_host,
         reconsume_times: record.reconsume_times,
-        prepared_transaction_offset: record.prepared_transaction_offset,
         body: record.body,
         properties,
         tags_code: TagsCode::Hash(tags_code(record.property(property::TAGS))),

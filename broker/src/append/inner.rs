@@ -35,8 +35,6 @@ pub(crate) struct BrokerProducedMessage<'a> {
     pub born_host: SocketAddr,
     /// How many times consumers failed to handle the message.
     pub reconsume_times: i32,
-    /// Offset of the half message, if this message commits a transaction.
-    pub prepared_transaction_offset: i64,
     /// Body as stored.
     pub body: &'a [u8],
     /// Properties as stored.
@@ -59,7 +57,6 @@ pub(crate) fn copy_of<'a>(
         born_timestamp: record.born_timestamp,
         born_host: record.born_host,
         reconsume_times: record.reconsume_times,
-        prepared_transaction_offset: 0,
         body: record.body,
         properties,
         delay_level: 0,
@@ -80,7 +77,6 @@ pub(crate) fn internal_message<'a>(
         born_timestamp: broker.node.clock.now_ms(),
         born_host: broker.node.store_host(),
         reconsume_times: 0,
-        prepared_transaction_offset: 0,
         body,
         properties: "",
         delay_level: 0,
@@ -129,7 +125,6 @@ pub(crate) fn append_inner(
             born_host: message.born_host,
             store_host: broker.node.store_host(),
             reconsume_times: message.reconsume_times,
-            prepared_transaction_offset: message.prepared_transaction_offset,
             body: message.body,
             properties: &placement.properties,
             tags_code: placement.tags_code,

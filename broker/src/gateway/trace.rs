@@ -227,7 +227,6 @@ impl MessageTracer {
             born_host: message.sender.address(),
             store_host: broker.node.store_host(),
             reconsume_times: 0,
-            prepared_transaction_offset: 0,
             body: message.body.as_bytes(),
             properties: &properties,
             tags_code: TagsCode::Hash(0),

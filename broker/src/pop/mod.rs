@@ -1344,7 +1344,6 @@ fn append_leases(
         born_host: host,
         store_host: host,
         reconsume_times: 0,
-        prepared_transaction_offset: 0,
         body,
         properties: b"",
         tags_code: TagsCode::Hash(0),

@@ -222,7 +222,6 @@ pub(crate) fn send_back(
         born_timestamp: record.born_timestamp,
         born_host: record.born_host,
         reconsume_times: record.reconsume_times.saturating_add(1),
-        prepared_transaction_offset: 0,
         body: record.body,
         properties: &String::from_utf8_lossy(&properties),
         delay_level,

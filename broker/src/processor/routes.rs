@@ -27,6 +27,7 @@ use crate::authorization::Principal;
 use crate::context::BrokerContext;
 use crate::forward::ForwardPolicy;
 use crate::replication::ha::{metadata_sync, peer};
+use crate::replication::repair;
 
 /// A response that is computed asynchronously.
 pub(super) type RequestHandlerFuture = Pin<Box<dyn Future<Output = RequestHandlerResult> + Send>>;
@@ -565,6 +566,10 @@ const ROUTES: &[RequestDispatchEntry] = &[
     .needs(RequiredPermission::BROKER),
     RequestDispatchEntry::blocking(peer::HA_CHECKSUMS, |broker, request| {
         Ok(peer::get_checksums(broker, request))
+    })
+    .needs(RequiredPermission::BROKER),
+    RequestDispatchEntry::blocking(repair::HA_READ_LOG, |broker, request| {
+        Ok(repair::read_log(broker, request))
     })
     .needs(RequiredPermission::BROKER),
     RequestDispatchEntry::blocking(code::EXCHANGE_BROKER_HA_INFO, |broker, request| {

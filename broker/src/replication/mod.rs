@@ -4,3 +4,4 @@ pub(crate) mod acting_master;
 pub mod dledger;
 pub mod ha;
 mod log_health;
+pub(crate) mod repair;

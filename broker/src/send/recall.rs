@@ -167,7 +167,6 @@ fn recall_here(
             born_timestamp: now_ms,
             born_host: broker.node.store_host(),
             reconsume_times: 0,
-            prepared_transaction_offset: 0,
             body: b"0",
             properties: &String::from_utf8_lossy(&properties),
             delay_level: 0,

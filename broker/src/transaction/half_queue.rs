@@ -162,7 +162,6 @@ impl MessageAppender<'_> {
                 queue_id: topic.existing_queue_id(half.queue_id),
                 sys_flag: (record.sys_flag & !sys_flag::TRANSACTION_MASK)
                     | sys_flag::TRANSACTION_COMMIT,
-                prepared_transaction_offset: record.physical_offset,
                 delay_level: known_properties.delay_level,
                 ..copy_of(record, topic, &properties)
             });

@@ -46,7 +46,6 @@ fn append_messages(
                     born_host: host,
                     store_host: host,
                     reconsume_times: 0,
-                    prepared_transaction_offset: 0,
                     body,
                     properties: PROPERTIES,
                     tags_code: TagsCode::Hash(2_598_919),

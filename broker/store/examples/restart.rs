@@ -33,7 +33,6 @@ fn fill(
             born_host: host,
             store_host: host,
             reconsume_times: 0,
-            prepared_transaction_offset: 0,
             body: &[b'x'; 1024],
             properties: properties.as_bytes(),
             tags_code: TagsCode::Hash(0),

@@ -658,7 +658,8 @@ impl ConsumeQueueStore {
         let is_expired = |offset| {
             self.first_real_unit_from(queue, offset)
                 .map(|found| match found {
-                    Some((_, unit)) => (unit.phy_offset as u64) < log_min,
+                    // A zeroed unit says nothing about its record, and is rebuilt when it is read.
+                    Some((_, unit)) => unit.is_written() && (unit.phy_offset as u64) < log_min,
                     // Only fillers remain.
                     None => true,
                 })

@@ -117,14 +117,22 @@ pub fn error_chain(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// An error from the operating system while reading the log, a queue or the index. The error has
-/// already been logged.
+/// A failed read of the log, a queue or the index. Either the operating system has reported an
+/// error, or the record is corrupted and awaits repair. The cause has already been logged.
 ///
 /// The data may become readable later, so the caller must not skip the data. In this respect, the
-/// error differs from an expired, missing or damaged record.
+/// error differs from a record that has expired or is lost.
 #[derive(Debug, thiserror::Error)]
 #[error("the store cannot be read: {0}")]
 pub struct ReadError(io::Error);
+
+impl ReadError {
+    #[cold]
+    pub(crate) fn awaiting_repair(position: u64) -> Self {
+        let reason = format!("the damaged record at position {position} awaits repair");
+        Self(io::Error::other(reason))
+    }
+}
 
 /// When reads keep failing, at least one in this many failures is logged.
 const READ_ERRORS_PER_LOG_LINE: u64 = 1_024;

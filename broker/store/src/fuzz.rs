@@ -84,7 +84,6 @@ fn encoded_record(offset: i64, position: u64, body: &[u8]) -> Vec<u8> {
         born_host: host,
         store_host: host,
         reconsume_times: 0,
-        prepared_transaction_offset: 0,
         body,
         properties: b"a\x01b\x02",
     };

@@ -18,7 +18,7 @@
 //!     // ...
 //! #   flag: 0, sys_flag: 0, born_timestamp: 0, reconsume_times: 0,
 //! #   born_host: "127.0.0.1:50000".parse()?, store_host: "127.0.0.1:10911".parse()?,
-//! #   prepared_transaction_offset: 0, properties: b"", tags_code: TagsCode::Hash(0),
+//! #   properties: b"", tags_code: TagsCode::Hash(0),
 //! #   unique_key: "", keys: "",
 //! }])?;
 //! store.drive(); // Writes what was appended.
@@ -51,6 +51,7 @@ mod timer;
 pub mod fuzz;
 
 pub use clock::{Clock, SystemClock};
+pub use commit_log::corruption::{CorruptedRange, CorruptionListener, CorruptionReport};
 pub use commit_log::frame::{FRAME_HEADER, RaftEntryId, RaftFrameAppendHook, RaftFrameHeader};
 pub use commit_log::lmq::{LIGHT_QUEUE_PREFIX, STATE_TOPIC, is_light_queue, light_queues};
 pub use config::{FlushDiskType, RaftLogOpenState, StoreConfig};
@@ -76,12 +77,14 @@ pub use put::{
 pub use recovery::checkpoint::{boot_id, is_same_boot};
 pub use store::background::StoreBackgroundTaskKind;
 pub use store::compaction::{CompactionScan, NewestKeyRecord};
+pub use store::corruption::VerifyCursor;
 pub use store::filter_budget::{COPIED_BYTES_PER_STEP, FilterCost, StepBudget};
 pub use store::get::{
     GetMessageRequest, GetMessageResult, GetMessageStatus, MessageFilter, NonBlockingGetOutcome,
     PropertyFilter,
 };
 pub use store::light_queues::PendingLightQueueRemoval;
+pub use store::repair::{LogCopy, RepairOutcome, RepairPlan};
 pub use store::stall::LogProgress;
 pub use store::{
     BoundaryType, CommitLogWatermarks, ConfirmMode, LastShutdown, LogDeletionGuard,

@@ -800,7 +800,6 @@ mod tests {
                 born_host: host,
                 store_host: host,
                 reconsume_times: 0,
-                prepared_transaction_offset: 0,
                 body: &[7; 200],
                 properties: b"",
                 tags_code: TagsCode::Hash(0),

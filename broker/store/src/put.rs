@@ -51,9 +51,6 @@ pub struct PutMessage<'a> {
     pub store_host: SocketAddr,
     /// Number of retries so far; 0 for a new message.
     pub reconsume_times: i32,
-    /// If this record commits or rolls back a transaction, the log position of the half message.
-    /// Otherwise 0.
-    pub prepared_transaction_offset: i64,
     /// The payload as the producer sent it.
     pub body: &'a [u8],
     /// Pairs of the form `name 0x01 value`, separated by `0x02`.

@@ -8,8 +8,8 @@
 //! log](identity), everything is rebuilt.
 //!
 //! The log normally ends at the first position without a valid record. If the log is known to be
-//! longer, the invalid bytes are treated as damage, and the scan skips them. Everything after the
-//! end of the log is overwritten with zeros.
+//! longer, the invalid bytes are treated as damage, and are listed for repair. Everything after
+//! the end of the log is [saved](quarantine), and then overwritten with zeros.
 
 pub(crate) mod checkpoint;
 pub(crate) mod flush_mark;
@@ -20,15 +20,17 @@ pub(crate) mod lost_tail;
 mod light_queues;
 mod start;
 
+use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
 use self::start::{QueueRecoveryStart, StoreRecoveryInputs};
 use crate::commit_log::frame::{FRAME_HEADER, RaftFrameHeader, frame_at};
-use crate::commit_log::record::StoredRecord;
+use crate::commit_log::record::{HeaderCheck, StoredRecord};
 use crate::commit_log::scan::{is_valid_scan_start, scan};
 use crate::commit_log::segment::CommitLogSegments;
-use crate::commit_log::{frame, lmq, record};
+use crate::commit_log::verify::{LogVerifier, MAX_ITEM_BYTES, ReadAt};
+use crate::commit_log::{frame, lmq, quarantine, record};
 use crate::config::StoreConfig;
 use crate::consume_queue::queue_table::CheckpointedRanges;
 use crate::consume_queue::{ConsumeQueueStore, CqUnit, queue_table};
@@ -93,8 +95,12 @@ fn known_min_end(
 ) -> Result<u64, StoreError> {
     let min_end_by_files = min_end_by_files(log)?;
     if previous_stop.was_clean {
-        let dispatched_end = saved_offsets.map_or(0, |offsets| offsets.dispatched_phy_offset);
-        return Ok(dispatched_end.max(min_end_by_files));
+        let known_end = match saved_offsets {
+            Some(offsets) => offsets.dispatched_phy_offset,
+            None => end_of_own_records(log, min_end_by_files.saturating_sub(1))
+                .map_err(|e| StoreError::io("read", log.dir(), e))?,
+        };
+        return Ok(known_end.max(min_end_by_files));
     }
 
     // Flow control allows at most `max_unflushed_bytes` of unsynced data. The log reached
@@ -111,6 +117,41 @@ fn known_min_end(
         .max(synced_by_offsets)
         .max(synced_by_checkpoint)
         .max(synced_by_limit))
+}
+
+/// Returns the end of the records that this broker has written to the file that begins at `start`.
+/// Call this only if nothing was torn, as after a clean stop or a restore.
+///
+/// This broker leaves only zeros after the end of its log, so its records after invalid bytes still
+/// belong to the log. But Apache's broker may have truncated the log since, which leaves the
+/// removed records in place. Those are older than the records before them.
+fn end_of_own_records(log: &CommitLogSegments, start: u64) -> io::Result<u64> {
+    let read_at: ReadAt<'_> = &|position, buffer| log.read(position, buffer);
+    let file_end = start + log.segment_size();
+    let mut verifier = LogVerifier::new(read_at, log.segment_size(), file_end);
+
+    let mut end = start;
+    let mut last_timestamp = i64::MIN;
+    loop {
+        let next_start = match verifier.item_end(end)? {
+            Some(_) => Some(end),
+            None => verifier.find_item(end..file_end.min(end + 2 * MAX_ITEM_BYTES))?,
+        };
+        let Some(next_start) = next_start else {
+            return Ok(end);
+        };
+
+        let record = verifier
+            .unverified_record(next_start)?
+            .filter(|bytes| HeaderCheck::of(bytes) == HeaderCheck::Intact)
+            .and_then(|bytes| StoredRecord::parse(bytes, false))
+            .filter(|record| next_start == end || record.store_timestamp >= last_timestamp);
+        let Some(record) = record else {
+            return Ok(end);
+        };
+        end = next_start + record.size as u64;
+        last_timestamp = record.store_timestamp;
+    }
 }
 
 /// Finds the last log file that begins with a record, and returns the position after the file's
@@ -692,6 +733,8 @@ impl Recovery<'_> {
             tracing::error!(%error, "expired messages stay in their light queues");
         }
 
+        let removed_range = replay.end_phy_offset..self.log.last_end();
+        quarantine::keep(self.log, &self.config.root, removed_range);
         self.log.truncate(replay.end_phy_offset)?;
 
         // Truncate the key index only if its last record (`last_phy`) is at or after the confirm

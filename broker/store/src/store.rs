@@ -104,13 +104,16 @@
 pub(crate) mod background;
 pub(crate) mod cold_read;
 pub(crate) mod compaction;
+pub(crate) mod corruption;
 pub(crate) mod dynamic_config;
 pub(crate) mod encoder;
 pub(crate) mod filter_budget;
 pub(crate) mod get;
 pub(crate) mod light_queues;
 mod query;
+pub(crate) mod repair;
 mod retention;
+mod scrub;
 pub(crate) mod stall;
 
 mod append;

@@ -330,7 +330,9 @@ pub(crate) fn request(code: i32) -> Option<(HeaderFields, &'static str)> {
         code::AUTH_LIST_ACL => &[("subjectFilter", "u"), ("resourceFilter", "T")],
         // Internal requests between our brokers.
         21_004 => &[("knownVersion", "{}"), ("usersAfter", "u")],
-        21_001..=21_003 | 21_005 => &[("caller", "127.0.0.1:1"), ("from", "0"), ("to", "9")],
+        21_001..=21_003 | 21_005 | 21_006 => {
+            &[("caller", "127.0.0.1:1"), ("from", "0"), ("to", "9")]
+        }
         _ => return None,
     };
 

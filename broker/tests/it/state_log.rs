@@ -234,7 +234,6 @@ async fn assert_start_is_refused(body: &[u8], remedy: &str) {
         born_host: state.node.store_host(),
         store_host: state.node.store_host(),
         reconsume_times: 0,
-        prepared_transaction_offset: 0,
         body,
         properties: b"",
         tags_code: TagsCode::Hash(0),

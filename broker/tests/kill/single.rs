@@ -191,7 +191,6 @@ fn append_damaged_state_record(root: &Path) {
         born_host: host,
         store_host: host,
         reconsume_times: 0,
-        prepared_transaction_offset: 0,
         body: b"\0",
         properties: b"",
         tags_code: TagsCode::Hash(0),

@@ -15,10 +15,10 @@ use crate::scenarios::accept_loss;
 use crate::topology::{Mode, ServerId, Topology};
 
 /// The name of both the topic and the consumer group.
-const NAME: &str = "running";
+pub(crate) const NAME: &str = "running";
 /// A time in ms that is long enough for the master's log to be synced to disk and copied to the
 /// other members.
-const SYNC_MS: u64 = 11_000;
+pub(crate) const SYNC_MS: u64 = 11_000;
 
 #[derive(Clone, Copy, Debug)]
 enum Loss {
@@ -39,7 +39,7 @@ const CASES: [(Loss, Mode); 8] = [
     (Loss::ForcedPromotion, Mode::FailoverPreferred),
 ];
 
-fn master_address(history: &History) -> String {
+pub(crate) fn master_address(history: &History) -> String {
     history.cluster.address(history.master(0))
 }
 
@@ -49,14 +49,14 @@ fn apply_to_members(history: &mut History, fault: fn(ServerId) -> Fault) {
     }
 }
 
-fn await_master(history: &mut History) {
+pub(crate) fn await_master(history: &mut History) {
     history.eventually(RECOVERY_LIMIT_MS, |clients, groups| async move {
         settled_master(&clients, 0, &groups[0]).await.map(drop)
     });
 }
 
 /// Sends `count` messages, and returns their bodies.
-fn send(history: &mut History, prefix: &str, count: usize) -> Vec<String> {
+pub(crate) fn send(history: &mut History, prefix: &str, count: usize) -> Vec<String> {
     let bodies = Vec::from_iter((0..count).map(|n| format!("{prefix} {n}")));
     for body in &bodies {
         let request = send_request(NAME, 0, 2, "", body.as_bytes());
@@ -72,7 +72,7 @@ fn send(history: &mut History, prefix: &str, count: usize) -> Vec<String> {
 }
 
 /// Pulls from `offset` to the end of the queue, following the offsets that the responses suggest.
-fn read(history: &mut History, offset: &mut i64) -> Vec<String> {
+pub(crate) fn read(history: &mut History, offset: &mut i64) -> Vec<String> {
     let mut bodies = Vec::new();
     loop {
         let request = pull_request(NAME, NAME, 0, *offset, "*", 0);

@@ -141,6 +141,8 @@ keys! {
     Dynamic "diskSpaceCleanForciblyRatio" disk_space_clean_forcibly_ratio: i32 = 85 => 30..=85, "The disk usage, in percent, at which the oldest files are deleted even though they have not expired.";
     Dynamic "cleanFileForciblyEnable" clean_file_forcibly_enable: bool = true, "Allows the broker to delete files that have not expired when the disk usage reaches `diskSpaceCleanForciblyRatio`.";
     AtStart "cleanResourceInterval" clean_resource_interval: i32 = 10_000 => 1..=MAX_I32, unit: "milliseconds", "The interval between checks for files to delete, in milliseconds.";
+    AtStart "scrubIntervalHours" scrub_interval_hours: i32 = 72 => 0..=8760, unit: "hours", "How often the broker verifies its whole commit log in the background, in hours. 0 turns this off. (RocketCluster's own key.)";
+    Dynamic "maxRepairWaitSeconds" max_repair_wait_seconds: i32 = -1 => -1..=MAX_I32, "How long a damaged part of the commit log waits for an unreachable member that may have an intact copy, in seconds. After this time, the messages in that part are given up. -1 means no limit. (RocketCluster's own key.)";
     AtStart "deleteFileBatchMax" delete_file_batch_max: i32 = 10 => 1..=MAX_I32, unit: "files", "The maximum number of CommitLog files that are deleted at a time.";
     AtStart "messageIndexEnable" message_index_enable: bool = true, "Indexes messages by key, so that they can be queried.";
     AtStart "maxHashSlotNum" max_hash_slot_num: i32 = 5_000_000 => 1..=MAX_I32 / 4, "The number of hash slots in an index file.";

@@ -97,7 +97,6 @@ impl BackupFixture {
             born_host: host,
             store_host: host,
             reconsume_times: 0,
-            prepared_transaction_offset: 0,
             body: &[7; 300],
             properties: b"",
             tags_code: TagsCode::Hash(0),

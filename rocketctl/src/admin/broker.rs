@@ -250,6 +250,11 @@ fn message_loss(key: &str, old: &str, new: &str) -> Option<MessageLoss> {
         "enableDLegerCommitLog" => (MessageLoss::Hidden, is_on(new) != is_on(old)),
         "timerWheelEnable" | "enableLmq" => (MessageLoss::Hidden, is_on(old) && !is_on(new)),
         "cleanFileForciblyEnable" => (MessageLoss::Deleted, is_on(new) && !is_on(old)),
+        // -1 means no limit.
+        "maxRepairWaitSeconds" => (
+            MessageLoss::Deleted,
+            number(new) != Some(-1) && (is_lower || number(old) == Some(-1)),
+        ),
         "fileReservedTime"
         | "diskSpaceCleanForciblyRatio"
         | "minLiteTTl"

@@ -52,7 +52,10 @@ const EXCEPTIONS: &[(&str, &str)] = &[
         "src/replication/ha/missing_log.rs",
         "is_copy_required require_log_copy",
     ),
-    ("store/src/commit_log/segment.rs", "placeholder_segment"),
+    (
+        "store/src/commit_log/segment.rs",
+        "overwrite placeholder_segment",
+    ),
     ("store/src/consume_queue/queue_table.rs", "read"),
     ("store/src/fs/private_dir.rs", "ensure_private_dir"),
     ("store/src/fs/slot_file.rs", "read"),

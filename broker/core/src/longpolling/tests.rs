@@ -143,7 +143,6 @@ impl Fixture {
                 born_host: address(),
                 store_host: address(),
                 reconsume_times: 0,
-                prepared_transaction_offset: 0,
                 body,
                 properties: properties.as_bytes(),
                 tags_code: TagsCode::Hash(0),

@@ -195,6 +195,12 @@ impl SlaveReplicaSet {
             .cloned()
     }
 
+    /// The client-facing addresses of the slaves that have contacted this broker since its start.
+    pub fn slave_addresses(&self) -> Vec<String> {
+        let addresses = self.internal_by_external_address.lock();
+        addresses.keys().cloned().collect()
+    }
+
     /// Adds a connected slave.
     pub fn add(&self, replica: Arc<SlaveReplica>) {
         self.slaves.lock().push(replica);

@@ -341,10 +341,24 @@ impl StateLog {
 
     /// Applies the rest of the log, calls `prepare`, and then makes this broker the writer.
     /// `prepare` corrects the tables, and returns the progress from which the delivery of delayed
-    /// messages continues. If a read fails, the store is poisoned.
+    /// messages continues. Waits for the repair of a corrupted state record. If a read fails for
+    /// another reason, the store is poisoned.
     pub fn begin_writing(&self, prepare: impl FnOnce() -> DelayProgress) {
-        let mut inner = self.inner.lock();
-        self.catch_up_before_writing(&mut inner);
+        let mut inner = loop {
+            let wait_count = self.store.repair_wait_count();
+            let mut inner = self.inner.lock();
+            if self.catch_up_before_writing(&mut inner) {
+                break inner;
+            }
+
+            // Release the lock while waiting, because requests need it too.
+            drop(inner);
+            let awaits_repair = self.store.repair_wait_count() != wait_count;
+            if !awaits_repair || !self.store.pause_for_repair() {
+                self.poison_unreadable_store();
+                break self.inner.lock();
+            }
+        };
 
         // This broker may have been the leader before, and have stopped writing because it was
         // wrongly believed to be deposed. It may then have appended records that are not committed
@@ -372,8 +386,9 @@ impl StateLog {
         }
     }
 
-    /// Applies the rest of the log on a broker that is about to become the writer.
-    fn catch_up_before_writing(&self, inner: &mut StateLogInner) {
+    /// Applies the rest of the log on a broker that is about to become the writer. Returns false if
+    /// a record cannot be read.
+    fn catch_up_before_writing(&self, inner: &mut StateLogInner) -> bool {
         // While the state was detached, changes in the log were skipped. They may be newer than the
         // state, so reload the state from the newest snapshot.
         self.must_reload
@@ -389,8 +404,19 @@ impl StateLog {
             .read_despite_descriptor_shortage(catch_up)
             .is_err()
         {
-            self.poison_unreadable_store();
+            return false;
         }
+
+        // `recover_delivered_messages` needs these records, but cannot wait for their repair.
+        let intent = inner.unfinished_delivery_intent.as_ref();
+        intent
+            .filter(|_| inner.snapshot_phy_range.is_some())
+            .is_none_or(|intent| {
+                let read_delivered = || intent.delivered_sources(&self.store);
+                self.store
+                    .read_despite_descriptor_shortage(read_delivered)
+                    .is_ok()
+            })
     }
 
     /// Makes the tables of offsets, metadata and locks collect their changes for the log.

@@ -266,6 +266,7 @@ impl StateLog {
                 .as_deref()
                 .and_then(|bytes| MessageRecordView::parse(bytes).ok())
                 .filter(|view| view.topic == STATE_TOPIC.as_bytes())
+                .filter(|view| view.size == record.size as usize)
                 .ok_or(StateLogRecordError::Damaged)?;
             for row in record::decode(view.body)? {
                 visit(row, record.phy_offset);

@@ -678,7 +678,6 @@ impl StateLog {
             born_host: self.store_host,
             store_host: self.store_host,
             reconsume_times: 0,
-            prepared_transaction_offset: 0,
             body,
             properties: &properties,
             tags_code: TagsCode::Hash(kind.tags_code()),

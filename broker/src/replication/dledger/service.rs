@@ -399,6 +399,18 @@ impl DLedgerHandle {
         self.status.lock().clone()
     }
 
+    /// The addresses of the other members' main ports. An entry is `None` if that member has not
+    /// connected yet. The result is `None` until this member knows its group.
+    pub(crate) fn other_main_addresses(&self) -> Option<Vec<Option<String>>> {
+        let status = self.status()?;
+        let membership = &status.membership;
+        let ids = membership.voters.iter().chain(&membership.learners);
+        let addresses = ids
+            .filter(|id| **id != status.id)
+            .map(|id| self.peers.address(*id));
+        (!membership.voters.is_empty()).then(|| addresses.collect())
+    }
+
     /// Builds the response to DLEDGER_STATUS (20101): the state of this member and of its group.
     pub fn report(&self) -> DLedgerStatus {
         let mut report = DLedgerStatus {

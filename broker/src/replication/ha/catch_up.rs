@@ -569,7 +569,7 @@ pub(super) async fn registered_slaves(
 /// client-facing address to its broker id. A member is included if any name server lists it. If the
 /// name servers disagree about a member's id, that member is treated as a slave. Returns `None` if
 /// no name server responds.
-pub(super) async fn registered_members(
+pub(crate) async fn registered_members(
     config: &BrokerConfig,
     client: RemotingClient,
 ) -> Option<BTreeMap<String, i64>> {

@@ -200,8 +200,8 @@ async fn is_same_range(
     let own_checksum = spawn_blocking(move || peer::checksum(&reader, from, to)).await?;
     match (own_checksum, &peer_checksums[..]) {
         (Some(own_checksum), [Some(peer_checksum)]) => Ok(own_checksum == *peer_checksum),
-        // A checksum is missing. Retention may have deleted a file in the meantime, so it is
-        // unknown whether the ranges are equal.
+        // A checksum is missing. Retention may have deleted a file in the meantime, or the range
+        // awaits repair. So it is unknown whether the ranges are equal.
         _ => Err(ReplicationError::LogChanged),
     }
 }

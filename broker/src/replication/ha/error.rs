@@ -109,7 +109,7 @@ pub(crate) enum ReplicationError {
         remote: u64,
         local: u64,
     },
-    #[error("one of the logs changed while they were compared")]
+    #[error("one of the logs changed while they were compared, or awaits repair")]
     LogChanged,
     #[error(
         "the log of {address} is empty, but this slave has {bytes} bytes. It keeps them; empty this slave's directory if the master's log is the right one"

@@ -37,9 +37,9 @@ use super::{HaContext, HaService, TICK};
 /// connection whose peer has not begun to replicate. If all peers are replicating, the new
 /// connection is closed.
 const MAX_SLAVES: usize = 64;
-/// Approximate limit of the bytes per socket write, for data that is read from memory.
+/// The maximum number of log bytes per socket write, for data that is read from memory.
 const WRITE_FROM_MEMORY: usize = 256 << 10;
-/// Approximate limit of the bytes per socket write, for data that is read from disk.
+/// The maximum number of log bytes per socket write, for data that is read from disk.
 const WRITE_FROM_DISK: usize = 1 << 20;
 /// Disk reads may briefly exceed the rate limit. They pause once they are ahead of the allowed rate
 /// by more than this time.
@@ -385,28 +385,32 @@ async fn fill_from_disk(
     let config = context.broker.node.config();
 
     // Take the buffer out of the connection, because the lock cannot be held during the read.
-    let (start_offset, mut buffer) = {
+    let (start_offset, mut cursor, mut buffer) = {
         let mut slave = connection.lock();
         slave.reset_send_buffer();
         (
             slave.next_phy_offset,
+            slave.verify_cursor,
             std::mem::take(&mut slave.send_buffer),
         )
     };
 
     let max_chunk_bytes = batch_size(&config);
-    let approximate_max_bytes = WRITE_FROM_DISK;
     let read_task = runtime::task::spawn_blocking(move || {
+        // Send no corrupted bytes, because the slave could neither use nor skip them.
+        let end = store
+            .written_offset()
+            .min(start_offset + WRITE_FROM_DISK as u64);
+        let intact_end = store.verify(start_offset..end, &mut cursor)?;
         append_chunks(
             &store,
-            start_offset,
+            start_offset..intact_end,
             max_chunk_bytes,
-            approximate_max_bytes,
             &mut buffer,
         )
-        .map(|next_offset| (buffer, next_offset))
+        .map(|next_offset| (buffer, cursor, next_offset))
     });
-    let (buffer, next_offset) = read_task.await??;
+    let (buffer, cursor, next_offset) = read_task.await??;
 
     // Count the bytes that were read against the rate limit. The allowed rate depends on how far
     // this slave lags and on how fast the log grows.
@@ -420,13 +424,19 @@ async fn fill_from_disk(
         .log_growth_bytes_per_second
         .load(Ordering::Relaxed);
     let allowed_rate = catch_up_rate(&config, lag, log_growth_rate);
-    let paused_until = context.ha.disk_read_limiter.lock().take(
+    let mut paused_until = context.ha.disk_read_limiter.lock().take(
         next_offset - start_offset,
         allowed_rate,
         Instant::now(),
     );
 
+    let awaits_repair = next_offset == start_offset && lag > 0;
+    if awaits_repair {
+        paused_until = Some(Instant::now() + TICK);
+    }
+
     let mut slave = connection.lock();
+    slave.verify_cursor = cursor;
     slave.disk_reads_paused_until = paused_until;
     slave.set_send_buffer(buffer, next_offset)?;
     Ok(paused_until)
@@ -465,6 +475,7 @@ pub(super) struct HaConnection {
     member_session: Option<MemberSession>,
     pinged_at: Option<Instant>,
     next_phy_offset: u64,
+    verify_cursor: store::VerifyCursor,
     send_buffer: Vec<u8>,
     /// The number of bytes of `send_buffer` that have already been sent.
     send_buffer_sent_bytes: usize,
@@ -490,6 +501,7 @@ impl HaConnection {
             member_session: None,
             pinged_at: None,
             next_phy_offset: 0,
+            verify_cursor: store::VerifyCursor::default(),
             send_buffer: Vec::new(),
             send_buffer_sent_bytes: 0,
             disk_reads_paused_until: None,
@@ -867,13 +879,8 @@ impl HaConnection {
         let mut buffer = std::mem::take(&mut self.send_buffer);
         let start_offset = self.next_phy_offset;
         let batch = batch_size(&broker.node.config());
-        let next_offset = append_chunks(
-            &broker.store,
-            start_offset,
-            batch,
-            WRITE_FROM_MEMORY,
-            &mut buffer,
-        )?;
+        let range = start_offset..start_offset + WRITE_FROM_MEMORY as u64;
+        let next_offset = append_chunks(&broker.store, range, batch, &mut buffer)?;
         self.set_send_buffer(buffer, next_offset).map(|()| true)
     }
 
@@ -1002,20 +1009,21 @@ fn milliseconds(value: i32) -> Duration {
     Duration::from_millis(u64::try_from(value).unwrap_or(0))
 }
 
-/// Appends chunks of at most `max_chunk_bytes` bytes to `out`, starting at `offset`, until `out`
-/// holds about `limit` bytes. Returns the position after the last chunk.
+/// Appends the written part of `range` to `out`, in chunks of at most `max_chunk_bytes` bytes.
+/// Returns the position after the last chunk.
 fn append_chunks(
     store: &store::MessageStore,
-    mut offset: u64,
+    range: std::ops::Range<u64>,
     max_chunk_bytes: usize,
-    limit: usize,
     out: &mut Vec<u8>,
 ) -> Result<u64, HaSlaveDisconnectReason> {
-    while out.len() < limit && offset < store.written_offset() {
+    let mut offset = range.start;
+    while offset < range.end.min(store.written_offset()) {
         // Reserve room for the header, which is filled in once the size of the chunk is known.
         let header_start = out.len();
         out.resize(header_start + HEADER_BYTES, 0);
-        let size = store.read_range(offset, max_chunk_bytes, out)?;
+        let max_bytes = max_chunk_bytes.min((range.end - offset) as usize);
+        let size = store.read_range(offset, max_bytes, out)?;
         let size_field =
             u32::try_from(size).map_err(|_| HaSlaveDisconnectReason::ChunkTooLarge(size))?;
         out[header_start..header_start + HEADER_BYTES]

@@ -59,6 +59,7 @@ use store::MessageStore;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use self::catch_up::registered_members;
 pub(crate) use self::failover::{FailoverService, ReplicaStateFiles};
 pub(crate) use self::member_status::{epoch_cache, member_status};
 pub(crate) use self::metrics::write_metrics;

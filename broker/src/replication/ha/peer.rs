@@ -21,7 +21,7 @@ use protocol::{RemotingCommand, request_code, response_code};
 use remoting::{InvokeError, RemotingClient};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use store::MessageStore;
+use store::{MessageStore, VerifyCursor};
 
 use super::error::{BrokerGroupMismatch, PeerBrokerRequestError, ReplicationError};
 
@@ -435,9 +435,17 @@ pub(crate) fn get_checksums(
 
 /// Returns the CRC-32 of the log range `from..to`. Returns `None` if the log does not contain the
 /// whole range, or if the range is too long. This function reads the log, so it may block.
+///
+/// Also returns `None` if the range awaits repair. A difference that is due to corruption must not
+/// make a slave truncate its intact copy.
 pub(super) fn checksum(store: &MessageStore, mut from: u64, to: u64) -> Option<u32> {
     const PIECE: u64 = 256 << 10;
     if from > to || to - from > MAX_RANGE_BYTES || to > store.written_offset() {
+        return None;
+    }
+
+    let intact_end = store.verify(from..to, &mut VerifyCursor::default()).ok()?;
+    if intact_end < to {
         return None;
     }
 

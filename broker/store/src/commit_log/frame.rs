@@ -26,7 +26,7 @@ use std::sync::Arc;
 
 use runtime::sync::Mutex;
 
-use crate::commit_log::record::{i32_at, i64_at};
+use crate::commit_log::record::{self, PeekResult, i32_at, i64_at};
 use crate::commit_log::segment::{CommitLogSegments, file_name};
 use crate::error::{PutError, StoreError};
 use crate::fs::disk::{Disk, RealDisk, create_empty, open_or_create, write_all_at};
@@ -130,11 +130,27 @@ impl RaftFrameHeader {
         is_valid.then_some(frame)
     }
 
-    /// Whether `bytes` are this frame's header and undamaged body.
+    /// Whether `bytes` are this frame's header and undamaged body. The CRC of the body no longer
+    /// matches once a lost record has been replaced by a filler, so the records of such a frame are
+    /// verified one by one.
     pub fn verify(&self, bytes: &[u8]) -> bool {
         bytes.len() == self.frame_len as usize
             && Self::parse(bytes) == Some(*self)
-            && crc32fast::hash(&bytes[FRAME_HEADER..]) == self.crc
+            && (crc32fast::hash(&bytes[FRAME_HEADER..]) == self.crc
+                || self.has_filler_among_valid_records(&bytes[FRAME_HEADER..]))
+    }
+
+    #[cold]
+    fn has_filler_among_valid_records(&self, mut body: &[u8]) -> bool {
+        let mut has_filler = false;
+        while let PeekResult::Record { size } = record::peek(body)
+            && let Some((bytes, rest)) = body.split_at_checked(size)
+            && record::is_valid(bytes, self.end() - body.len() as u64)
+        {
+            has_filler |= record::is_filler(bytes);
+            body = rest;
+        }
+        self.kind == Self::RECORDS && has_filler && body.is_empty()
     }
 }
 

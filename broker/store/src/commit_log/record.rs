@@ -13,6 +13,10 @@
 //!
 //! All integers are big-endian. The crate `remoting` also has a parser for this format, but the
 //! store must not depend on that crate.
+//!
+//! `bodyCRC` covers only the body. Records that this broker writes also have a *header checksum*,
+//! which covers all other bytes. It is stored in `preparedTransactionOffset`, a field on which
+//! neither broker bases a decision (`docs/adr/0029-corruption.md`).
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -32,19 +36,33 @@ pub(crate) const BORN_HOST_V6: i32 = 0x10;
 pub(crate) const STORE_HOST_V6: i32 = 0x20;
 const TRANSACTION_MASK: i32 = 0xC;
 const TRANSACTION_PREPARED: i32 = 0x4;
-const TRANSACTION_ROLLBACK: i32 = 0xC;
+pub(crate) const TRANSACTION_ROLLBACK: i32 = 0xC;
 
 pub(crate) const MAX_TOPIC_V1: usize = 127;
 pub(crate) const MAX_TOPIC: usize = 255;
 pub(crate) const MAX_PROPERTIES: usize = 32_767;
+/// Smallest size of a record before its body, with two IPv4 hosts.
+pub(crate) const MIN_HEAD: usize = 88;
 /// Largest size of a record before its body, with two IPv6 hosts.
 pub(crate) const MAX_HEAD: usize = 88 + 24;
 /// Size of the shortest possible record, with empty body, topic and properties.
-const MIN_RECORD: usize = 88 + 1 + 2;
+pub(crate) const MIN_RECORD: usize = 88 + 1 + 2;
 /// A whole record may be this many bytes larger than the maximum body size (upstream 5.x
 /// `MessageExtEncoder`).
 pub(crate) const RECORD_OVERHEAD: usize = 64 << 10;
 
+/// The longest body that a record can have, even if `maxMessageSize` has been lowered since it was
+/// stored. A longer body would not fit into a frame of the remoting protocol.
+pub(crate) const MAX_STORED_BODY_BYTES: usize = 16 << 20;
+
+/// The first half of `preparedTransactionOffset` if its second half is a header checksum. Upstream
+/// stores a log position in this field, so its first byte is 0. One flipped bit cannot turn either
+/// kind of value into the other.
+pub(crate) const CHECKSUM_TAG: [u8; 4] = [0xC5, b'C', b'R', b'C'];
+/// The distance from the start of `preparedTransactionOffset` to the start of the body.
+const CHECKSUM_FIELD_TO_BODY: usize = 8 + 4;
+
+const QUEUE_ID_AT: usize = 12;
 pub(crate) const QUEUE_OFFSET_AT: usize = 20;
 pub(crate) const PHY_OFFSET_AT: usize = 28;
 pub(crate) const SYS_FLAG_AT: usize = 36;
@@ -172,9 +190,96 @@ impl CommitLogRecordLayout {
         })
     }
 
-    fn is_body_valid(&self, bytes: &[u8]) -> bool {
-        let crc = bytes.get(self.body.clone()).map(crc32fast::hash);
-        crc.is_some_and(|crc| i32_at(bytes, 8) == Some((crc & 0x7fff_ffff) as i32))
+    #[inline]
+    fn check_header(&self, bytes: &[u8]) -> HeaderCheck {
+        HeaderCheck::of_parts(&bytes[..self.body.start], &bytes[self.body.end..])
+    }
+
+    /// Whether the record matches both of its checksums.
+    fn is_intact(&self, bytes: &[u8]) -> bool {
+        const BODY_CRC_AT: usize = 8;
+
+        let body_crc = crc32fast::hash(&bytes[self.body.clone()]) & 0x7fff_ffff;
+        i32_at(bytes, BODY_CRC_AT) == Some(body_crc as i32)
+            && self.check_header(bytes) != HeaderCheck::Corrupted
+    }
+}
+
+/// Computes the header checksum of a record. `header` holds all bytes before the body, and `tail`
+/// holds those after the body, in one or more pieces.
+///
+/// The body's length is not included. It follows from the record's size and the length of `tail`.
+#[inline]
+pub(crate) fn header_checksum(header: &[u8], tail: &[&[u8]]) -> [u8; 4] {
+    let mut hasher = crc32fast::Hasher::new();
+    hasher.update(&header[..checksum_range(header.len()).start]);
+    for piece in tail {
+        hasher.update(piece);
+    }
+    hasher.finalize().to_be_bytes()
+}
+
+/// The position of the header checksum in a header of `header_len` bytes.
+#[inline]
+pub(crate) fn checksum_range(header_len: usize) -> Range<usize> {
+    let start = header_len - CHECKSUM_FIELD_TO_BODY + CHECKSUM_TAG.len();
+    start..start + size_of::<u32>()
+}
+
+/// What the header checksum says about the bytes outside of a record's body.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum HeaderCheck {
+    Intact,
+    /// The record has no header checksum, because Apache's broker wrote it.
+    Unchecked,
+    Corrupted,
+}
+
+impl HeaderCheck {
+    /// Checks the bytes before and after the body of a record.
+    #[inline]
+    pub(crate) fn of_parts(header: &[u8], tail: &[u8]) -> Self {
+        let field = &header[header.len() - CHECKSUM_FIELD_TO_BODY..];
+        if field[0] == 0 {
+            return Self::Unchecked;
+        }
+
+        let stored_checksum = &header[checksum_range(header.len())];
+        if field.starts_with(&CHECKSUM_TAG) && stored_checksum == header_checksum(header, &[tail]) {
+            Self::Intact
+        } else {
+            Self::Corrupted
+        }
+    }
+
+    /// Checks the record that `bytes` consist of. The body may be corrupted.
+    pub(crate) fn of(bytes: &[u8]) -> Self {
+        CommitLogRecordLayout::of(bytes)
+            .map_or(Self::Corrupted, |layout| layout.check_header(bytes))
+    }
+}
+
+/// Sets the header checksum of a record to zero before the record leaves the store, so that clients
+/// see the value that upstream stores in that field.
+#[inline]
+pub(crate) fn clear_header_checksum(record: &mut [u8]) {
+    const FIELD_AT_WITH_IPV4: usize = 76;
+    const IPV6_EXTRA_BYTES: usize = 12;
+
+    let Some(head) = record.first_chunk::<MIN_RECORD>() else {
+        return;
+    };
+    let ipv6_flags = i32::from(head[SYS_FLAG_AT + 3]) & (BORN_HOST_V6 | STORE_HOST_V6);
+    let mut field_at = FIELD_AT_WITH_IPV4;
+    if ipv6_flags != 0 {
+        std::hint::cold_path();
+        field_at += IPV6_EXTRA_BYTES * ipv6_flags.count_ones() as usize;
+    }
+
+    if let Some(field) = record.get_mut(field_at..field_at + 8)
+        && field[0] != 0
+    {
+        field.fill(0);
     }
 }
 
@@ -185,8 +290,28 @@ pub(crate) fn is_valid(bytes: &[u8], position: u64) -> bool {
     peek(bytes) == PeekResult::Record { size: bytes.len() }
         && i64_at(bytes, PHY_OFFSET_AT) == i64::try_from(position).ok()
         && CommitLogRecordLayout::of(bytes).is_some_and(|layout| {
-            bytes.get(layout.topic.clone()).is_some_and(is_text) && layout.is_body_valid(bytes)
+            bytes.get(layout.topic.clone()).is_some_and(is_text) && layout.is_intact(bytes)
         })
+}
+
+/// Whether the lengths inside the record that `bytes` consist of add up to the length of `bytes`.
+pub(crate) fn has_consistent_lengths(bytes: &[u8]) -> bool {
+    CommitLogRecordLayout::of(bytes).is_some()
+}
+
+/// Whether a valid record is a *filler*, which replaces records that are lost. No other record has
+/// an empty topic.
+pub(crate) fn is_filler(bytes: &[u8]) -> bool {
+    CommitLogRecordLayout::of(bytes).is_some_and(|layout| layout.topic.is_empty())
+}
+
+/// Whether a valid record has this offset in this queue, which must not be a light queue.
+#[inline]
+pub(crate) fn is_in_queue(bytes: &[u8], topic: &str, queue_id: i32, offset: i64) -> bool {
+    i64_at(bytes, QUEUE_OFFSET_AT) == Some(offset)
+        && i32_at(bytes, QUEUE_ID_AT) == Some(queue_id)
+        && CommitLogRecordLayout::of(bytes)
+            .is_some_and(|layout| bytes.get(layout.topic) == Some(topic.as_bytes()))
 }
 
 /// The properties of a record. `bytes` must be exactly that record.
@@ -211,7 +336,7 @@ pub(crate) struct StoredRecord<'a> {
 impl<'a> StoredRecord<'a> {
     /// Parses the record at the start of `bytes`, which may be longer than the record. Returns
     /// `None` if the magic code is wrong, if a length field is wrong, or if the topic is not UTF-8.
-    /// If `check_crc` is set, also returns `None` if the body does not match its CRC.
+    /// If `check_crc` is set, also returns `None` if the record does not match its checksums.
     pub(crate) fn parse(bytes: &'a [u8], check_crc: bool) -> Option<Self> {
         let PeekResult::Record { size } = peek(bytes) else {
             return None;
@@ -219,13 +344,13 @@ impl<'a> StoredRecord<'a> {
         let bytes = bytes.get(..size)?;
         let layout = CommitLogRecordLayout::of(bytes)?;
         let topic = std::str::from_utf8(bytes.get(layout.topic.clone())?).ok()?;
-        if check_crc && !layout.is_body_valid(bytes) {
+        if check_crc && !layout.is_intact(bytes) {
             return None;
         }
 
         Some(Self {
             size,
-            queue_id: i32_at(bytes, 12)?,
+            queue_id: i32_at(bytes, QUEUE_ID_AT)?,
             queue_offset: i64_at(bytes, QUEUE_OFFSET_AT)?,
             phy_offset: u64::try_from(i64_at(bytes, PHY_OFFSET_AT)?).ok()?,
             sys_flag: i32_at(bytes, SYS_FLAG_AT)?,
@@ -358,7 +483,6 @@ mod tests {
             born_host: host.parse().unwrap(),
             store_host: host.parse().unwrap(),
             reconsume_times: 2,
-            prepared_transaction_offset: 5,
             body,
             properties,
         }
@@ -400,25 +524,44 @@ mod tests {
     }
 
     #[test]
-    fn a_truncated_record_or_a_flipped_body_byte_is_rejected() {
-        let bytes = encode(&fields("topic", b"some body", b"", "10.0.0.1:1"));
-        for cut in 0..bytes.len() {
-            assert!(StoredRecord::parse(&bytes[..cut], true).is_none());
-        }
-        for at in 0..bytes.len() {
-            for bit in [1, 0x80] {
-                let mut other = bytes.clone();
-                other[at] ^= bit;
-                let read = StoredRecord::parse(&other, true);
-                let read = read.filter(|r| (r.size, r.phy_offset) == (bytes.len(), 4096));
-                assert_eq!(is_valid(&other, 4096), read.is_some(), "byte {at}");
+    fn a_truncated_record_or_any_flipped_bit_is_rejected() {
+        let long = "t".repeat(200);
+        for (topic, host) in [("topic", "10.0.0.1:1"), (&long, "[2001:db8::1]:1")] {
+            let bytes = encode(&fields(topic, b"some body", b"TAGS\x01a\x02", host));
+            assert!(is_valid(&bytes, 4096) && !is_valid(&bytes, 4097));
+
+            for at in 0..bytes.len() {
+                assert!(StoredRecord::parse(&bytes[..at], true).is_none());
+                for bit in 0..8 {
+                    let mut flipped = bytes.clone();
+                    flipped[at] ^= 1 << bit;
+                    assert!(!is_valid(&flipped, 4096), "bit {bit} of byte {at}");
+                    assert!(StoredRecord::parse(&flipped, true).is_none());
+                }
             }
         }
-        assert!(is_valid(&bytes, 4096) && !is_valid(&bytes, 4097));
-        let mut flipped = bytes;
-        flipped[90] ^= 1;
-        assert!(StoredRecord::parse(&flipped, true).is_none());
-        assert!(StoredRecord::parse(&flipped, false).is_some());
+    }
+
+    #[test]
+    fn a_record_without_a_header_checksum_is_checked_by_its_body() {
+        for host in ["10.0.0.1:1", "[2001:db8::1]:1"] {
+            let mut bytes = encode(&fields("topic", b"body", b"", host));
+            let body = body_range(&bytes).unwrap();
+            assert_eq!(HeaderCheck::of(&bytes), HeaderCheck::Intact);
+
+            clear_header_checksum(&mut bytes);
+            let field_at = body.start - CHECKSUM_FIELD_TO_BODY;
+            assert_eq!(i64_at(&bytes, field_at), Some(0));
+
+            // Upstream stores the position of a half message in the field, and clients see it.
+            bytes[field_at + 7] = 99;
+            clear_header_checksum(&mut bytes);
+            assert_eq!(i64_at(&bytes, field_at), Some(99));
+            assert!(is_valid(&bytes, 4096));
+
+            bytes[body.start] ^= 1;
+            assert!(!is_valid(&bytes, 4096));
+        }
     }
 
     #[test]

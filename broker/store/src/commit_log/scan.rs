@@ -1,8 +1,10 @@
 //! Sequential reads of the log, for recovery and for rebuilding a queue.
 
+use std::ops::Range;
+
 use crate::commit_log::frame::{FRAME_HEADER, RaftFrameHeader, begins_frame, frame_at};
 use crate::commit_log::record;
-use crate::commit_log::record::{END_FILE_MIN_BLANK, PeekResult, StoredRecord};
+use crate::commit_log::record::{END_FILE_MIN_BLANK, HeaderCheck, PeekResult, StoredRecord};
 use crate::commit_log::segment::CommitLogSegments;
 use crate::error::StoreError;
 
@@ -106,7 +108,7 @@ pub(crate) fn scan(
 /// and `position` is past the point up to which the log is known to have been written. The record
 /// that ends at `position` may then be torn.
 ///
-/// The CRC cannot rule out a torn record, because it covers only the record's body. A record still
+/// The CRC of a record that Apache's broker wrote covers only the record's body. Such a record still
 /// looks valid if its last sector was lost in a power cut, or if a slave stopped before receiving
 /// the record's last bytes.
 fn is_followed_by_nothing(log: &CommitLogSegments, position: u64) -> Result<bool, StoreError> {
@@ -145,7 +147,8 @@ fn next_after_corruption(
         for (i, head) in heads.enumerate() {
             let candidate = from + i as u64;
             if record::peek(head) != PeekResult::Invalid && is_valid_scan_start(log, candidate)? {
-                tracing::error!(path = %segment.path.display(), from = position, to = candidate, "a part of the commit log is damaged, skipping its messages");
+                list_corruption(log, position..candidate);
+                log.corrupted_ranges.mark_skipped(position..candidate);
                 return Ok(Some(candidate));
             }
         }
@@ -160,6 +163,15 @@ fn next_after_corruption(
         };
     }
     Ok(None)
+}
+
+/// Lists a corrupted range for repair, with one entry for each file.
+fn list_corruption(log: &CommitLogSegments, mut range: Range<u64>) {
+    while let Some(segment) = log.at(range.start).filter(|_| !range.is_empty()) {
+        let end = range.end.min(segment.end());
+        log.corrupted_ranges.add(range.start..end, &segment.path);
+        range.start = end;
+    }
 }
 
 /// The part of the log that a scan has in memory.
@@ -190,7 +202,10 @@ impl CommitLogScanBuffer<'_> {
     }
 
     /// Returns the parsed record of `size` bytes at `position`, together with its raw bytes.
-    /// Returns `None` if the record is damaged or torn.
+    /// Returns `None` if the record is torn, or if its header or properties are damaged.
+    ///
+    /// A record whose body is damaged is listed for repair, but is still returned. It then keeps
+    /// its place in its queues, and each read of it finds the damage.
     #[inline]
     fn record(
         &mut self,
@@ -204,13 +219,23 @@ impl CommitLogScanBuffer<'_> {
         };
         let Some(record) = StoredRecord::parse(bytes, true).filter(|r| r.phy_offset == position)
         else {
-            return Ok(None);
+            let end = position + size as u64;
+            let record = StoredRecord::parse(bytes, false).filter(|record| {
+                record.phy_offset == position
+                    && end <= log.known_min_end()
+                    && HeaderCheck::of(bytes) == HeaderCheck::Intact
+            });
+            if record.is_some() {
+                list_corruption(log, position..end);
+            }
+            return Ok(record.map(|record| (record, bytes)));
         };
 
-        // A record inside a Raft frame cannot be torn, because the frame's checksum covers every
-        // byte of the record.
+        // A record cannot be torn if a checksum covers all its bytes. That is the case inside a
+        // Raft frame, and for a record with a header checksum.
         let is_torn = !is_in_frame
             && record.ends_with_zero()
+            && HeaderCheck::of(bytes) == HeaderCheck::Unchecked
             && is_followed_by_nothing(log, position + size as u64)?;
         Ok((!is_torn).then_some((record, bytes)))
     }

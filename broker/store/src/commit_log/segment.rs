@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use runtime::descriptors::LongLivedFile;
 use runtime::sync::{Mutex, RwLock};
 
+use crate::commit_log::corruption::CorruptedRanges;
 use crate::commit_log::record::blank;
 use crate::error::{ReadErrorLogger, StoreError};
 use crate::fs::disk::{Disk, create_empty, open_existing, open_read_only, write_all_at, zero_from};
@@ -21,7 +22,7 @@ use crate::fs::disk::{Disk, create_empty, open_existing, open_read_only, write_a
 /// The page cache stores a file in pages of this size, or in larger ones of up to [`LARGEST_PAGE`]
 /// bytes. Each page is aligned to its size, and can only be evicted as a whole.
 const PAGE: u64 = 4096;
-const LARGEST_PAGE: u64 = 2 << 20;
+pub(crate) const LARGEST_PAGE: u64 = 2 << 20;
 
 /// The maximum number of consecutive log files that may be missing. If a gap seems larger, the
 /// likely cause is a file with a wrong name.
@@ -118,7 +119,10 @@ pub(crate) struct CommitLogSegments {
     is_read_ahead_enabled: AtomicBool,
     /// The number of completed syncs of segments. It shows that a slow disk makes progress.
     sync_count: AtomicU64,
+    /// How often bytes were removed from the end of the files.
+    truncation_count: AtomicU64,
     pub(crate) read_error_logger: ReadErrorLogger,
+    pub(crate) corrupted_ranges: CorruptedRanges,
 }
 
 impl CommitLogSegments {
@@ -178,7 +182,9 @@ impl CommitLogSegments {
             known_end_offset: AtomicU64::new(0),
             is_read_ahead_enabled: AtomicBool::new(true),
             sync_count: AtomicU64::new(0),
+            truncation_count: AtomicU64::new(0),
             read_error_logger: ReadErrorLogger::default(),
+            corrupted_ranges: CorruptedRanges::default(),
         })
     }
 
@@ -250,6 +256,22 @@ impl CommitLogSegments {
     /// Whether the file that contained this position is missing.
     pub(crate) fn is_lost(&self, position: u64) -> bool {
         self.at(position).is_some_and(|segment| segment.is_missing)
+    }
+
+    /// Whether the file that contains this position exists.
+    pub(crate) fn has_file_for(&self, position: u64) -> bool {
+        self.at(position).is_some_and(|segment| !segment.is_missing)
+    }
+
+    /// A counter that grows before any bytes are removed from the end of the files.
+    pub(crate) fn truncation_count(&self) -> u64 {
+        self.truncation_count.load(Ordering::SeqCst)
+    }
+
+    /// Records that the bytes from `position` on are about to be removed.
+    fn forget_from(&self, position: u64) {
+        self.truncation_count.fetch_add(1, Ordering::SeqCst);
+        self.corrupted_ranges.remove(position..u64::MAX);
     }
 
     pub(crate) fn last_end(&self) -> u64 {
@@ -394,6 +416,27 @@ impl CommitLogSegments {
         Ok(())
     }
 
+    /// Writes each piece at its log position in `segment`, without a sync. Keeps the modification
+    /// time of a file that is no longer appended to, because the file expires by that time.
+    pub(crate) fn overwrite(
+        &self,
+        segment: &CommitLogSegment,
+        pieces: impl Iterator<Item = (u64, impl AsRef<[u8]>)>,
+        is_segment_full: bool,
+    ) -> io::Result<()> {
+        let modified = self.disk.metadata(&segment.path)?.modified()?;
+        for (position, bytes) in pieces {
+            let file_offset = position - segment.base_offset;
+            write_all_at(&*self.disk, &segment.file, bytes.as_ref(), file_offset)?;
+        }
+
+        if is_segment_full {
+            // If this fails, the file only expires later.
+            let _ = segment.file.set_modified(modified);
+        }
+        Ok(())
+    }
+
     /// Syncs the segment's data and its directory entry.
     pub(crate) fn sync(&self, segment: &CommitLogSegment) -> io::Result<()> {
         self.sync_data(segment)?;
@@ -452,6 +495,7 @@ impl CommitLogSegments {
         self.finish_removal()?;
 
         let _creating = self.create_lock.lock();
+        self.forget_from(0);
         let old = std::mem::take(&mut *self.segments.write());
         for segment in old.iter().rev() {
             segment.remove(&*self.disk)?;
@@ -467,6 +511,7 @@ impl CommitLogSegments {
         // Hold the creation lock, so that no other thread creates the successor of a segment that
         // is being deleted here.
         let _creating = self.create_lock.lock();
+        self.forget_from(position);
 
         while let Some(last) = self.pop_segment_from(position) {
             last.remove(&*self.disk)?;

@@ -424,6 +424,47 @@ impl ConsumeQueueStore {
             })
     }
 
+    /// Replaces the units at these offsets of a queue, in memory and in the queue's files. Offsets
+    /// beyond the queue's end are ignored.
+    ///
+    /// `is_current` is called while no queue can be truncated. If it returns false, nothing is
+    /// replaced, and the result is false.
+    pub(crate) fn replace_units(
+        &self,
+        queue: &ConsumeQueue,
+        units: &[(i64, CqUnit)],
+        is_current: impl FnOnce() -> bool,
+    ) -> io::Result<bool> {
+        let mut flush_state = self.flush_state.lock();
+        if queue.is_deleted() || !is_current() {
+            return Ok(false);
+        }
+
+        for &(offset, unit) in units {
+            let mut inner = queue.inner.lock();
+            let cache_index = usize::try_from(offset - inner.cached_tail_start_offset);
+            if let Ok(Some(cached)) = cache_index.map(|i| inner.cached_tail_units.get_mut(i)) {
+                *cached = unit;
+            }
+            let is_in_file = offset < inner.written_until_queue_offset;
+            drop(inner);
+
+            if is_in_file {
+                let position = offset as u64 * UNIT as u64;
+                let file_start = position - position % self.file_size;
+                let create_if_missing = true;
+                let file = self.file(queue, file_start, create_if_missing)?;
+                write_all_at(&*self.disk, &file, &unit.encode(), position - file_start)?;
+
+                let path = queue.dir.join(file_name(file_start));
+                flush_state
+                    .unsynced_files
+                    .insert((queue.instance_id, file_start, path));
+            }
+        }
+        Ok(true)
+    }
+
     pub(super) fn zero_units(
         &self,
         queue: &ConsumeQueue,

@@ -263,16 +263,11 @@ impl ConsumeQueueStore {
             &self.log,
             from,
             scan_end,
-            |position, record: &StoredRecord<'_>, _| {
+            |_, record: &StoredRecord<'_>, _| {
                 let Some(offset) = record.offset_in(&queue.topic, queue.queue_id) else {
                     return Ok(());
                 };
-                let unit = CqUnit {
-                    phy_offset: position as i64,
-                    size: record.size as i32,
-                    tags_code: record.tags_code(&self.delay_levels_ms),
-                };
-                self.push(queue, offset, unit)
+                self.push(queue, offset, CqUnit::of(record, &self.delay_levels_ms))
             },
         )?;
         self.reset_next_append_offset(queue);
@@ -355,7 +350,7 @@ impl ConsumeQueueStore {
             &self.log,
             self.log.min_offset(),
             scan_end,
-            |position, record, _| {
+            |_, record, _| {
                 let Some(offset) = record.offset_in(&queue.topic, queue.queue_id) else {
                     return Ok(());
                 };
@@ -363,11 +358,7 @@ impl ConsumeQueueStore {
                     run_start_offset = offset;
                     units = Vec::new();
                 }
-                units.push(CqUnit {
-                    phy_offset: position as i64,
-                    size: record.size as i32,
-                    tags_code: record.tags_code(&self.delay_levels_ms),
-                });
+                units.push(CqUnit::of(record, &self.delay_levels_ms));
                 Ok(())
             },
         )?;
@@ -501,7 +492,7 @@ impl ConsumeQueueStore {
     ///
     /// Also returns true if there is no record to check: the unit is a *filler* (a placeholder
     /// without a record), the record has expired, or the record's log file is missing.
-    pub(super) fn points_at_its_record(
+    pub(crate) fn points_at_its_record(
         &self,
         queue: &ConsumeQueue,
         offset: i64,

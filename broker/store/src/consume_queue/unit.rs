@@ -19,6 +19,15 @@ impl CqUnit {
         tags_code: 0,
     };
 
+    /// The unit that points to `record`.
+    pub(crate) fn of(record: &StoredRecord<'_>, delay_levels_ms: &[i64]) -> Self {
+        Self {
+            phy_offset: record.phy_offset as i64,
+            size: record.size as i32,
+            tags_code: record.tags_code(delay_levels_ms),
+        }
+    }
+
     pub(crate) fn encode(self) -> [u8; UNIT] {
         let mut bytes = [0; UNIT];
         bytes[..8].copy_from_slice(&self.phy_offset.to_be_bytes());

@@ -90,6 +90,11 @@ impl MonitoredDisk {
         self.is_closing.store(true, Ordering::Relaxed);
     }
 
+    /// Whether [`Self::stop_retrying`] has been called.
+    pub(crate) fn is_closing(&self) -> bool {
+        self.is_closing.load(Ordering::Relaxed)
+    }
+
     fn run_once<T>(&self, operation: impl FnOnce(&dyn Disk) -> T) -> T {
         self.running_count.fetch_add(1, Ordering::Relaxed);
         let result = operation(&*self.disk);

@@ -1,7 +1,7 @@
 //! Functions that depend on the operating system. All of these functions work on Linux. On other
 //! systems, some functions are unavailable, which makes the store slower but no less safe.
 
-use std::fs::File;
+use std::fs::{File, OpenOptions};
 use std::io;
 
 use super::disk::FallocateMode;
@@ -82,6 +82,19 @@ pub(crate) fn set_read_ahead(file: &File, enabled: bool) {
 
 #[cfg(not(target_os = "linux"))]
 pub(crate) fn set_read_ahead(_file: &File, _enabled: bool) {}
+
+/// The options that open a file for reads that bypass the page cache. On other systems than Linux,
+/// the reads use the page cache.
+pub(crate) fn direct_read_options() -> OpenOptions {
+    let mut options = OpenOptions::new();
+    options.read(true);
+    #[cfg(target_os = "linux")]
+    std::os::unix::fs::OpenOptionsExt::custom_flags(
+        &mut options,
+        rustix::fs::OFlags::DIRECT.bits().cast_signed(),
+    );
+    options
+}
 
 /// Syncs the whole file system that contains this directory. Returns `None` on systems that cannot
 /// do this; then each file must be synced.

@@ -139,7 +139,6 @@ impl MessageStore {
                 born_host: message.born_host,
                 store_host: message.store_host,
                 reconsume_times: message.reconsume_times,
-                prepared_transaction_offset: message.prepared_transaction_offset,
                 body: message.body,
                 properties: message.properties,
             };

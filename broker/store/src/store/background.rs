@@ -674,7 +674,6 @@ mod tests {
                 born_host: "127.0.0.1:1".parse().unwrap(),
                 store_host: "127.0.0.1:2".parse().unwrap(),
                 reconsume_times: 0,
-                prepared_transaction_offset: 0,
                 body: b"body",
                 properties: b"",
                 tags_code: TagsCode::Hash(0),

@@ -501,7 +501,6 @@ mod tests {
             born_host: "127.0.0.1:1".parse().unwrap(),
             store_host: "127.0.0.1:2".parse().unwrap(),
             reconsume_times: 0,
-            prepared_transaction_offset: 0,
             body,
             properties: properties.as_bytes(),
             tags_code: TagsCode::Hash(0),

@@ -3,9 +3,9 @@
 use std::net::{IpAddr, SocketAddr};
 
 use crate::commit_log::record::{
-    BORN_HOST_V6, MAGIC_V1, MAGIC_V2, MAX_HEAD, MAX_TOPIC, MAX_TOPIC_V1, PHY_OFFSET_AT,
-    QUEUE_OFFSET_AT, STORE_HOST_V6, SYS_FLAG_AT, enters_queue, is_indexed,
-    store_timestamp_position,
+    BORN_HOST_V6, CHECKSUM_TAG, MAGIC_V1, MAGIC_V2, MAX_HEAD, MAX_TOPIC, MAX_TOPIC_V1,
+    PHY_OFFSET_AT, QUEUE_OFFSET_AT, STORE_HOST_V6, SYS_FLAG_AT, checksum_range, enters_queue,
+    header_checksum, is_indexed, store_timestamp_position,
 };
 use crate::consume_queue::lmq_dispatch::RecordLmqDispatchPlan;
 use crate::error::PutError;
@@ -37,7 +37,6 @@ pub(crate) struct CommitLogRecordFields<'a> {
     pub(crate) born_host: SocketAddr,
     pub(crate) store_host: SocketAddr,
     pub(crate) reconsume_times: i32,
-    pub(crate) prepared_transaction_offset: i64,
     pub(crate) body: &'a [u8],
     pub(crate) properties: &'a [u8],
 }
@@ -115,7 +114,8 @@ impl<'a> EncodedRecord<'a> {
         header.put(&[0; 8]); // store timestamp
         header.put_host(fields.store_host);
         header.put(&fields.reconsume_times.to_be_bytes());
-        header.put(&fields.prepared_transaction_offset.to_be_bytes());
+        header.put(&CHECKSUM_TAG);
+        header.put(&[0; 4]); // header checksum
         header.put(&(fields.body.len() as i32).to_be_bytes());
         debug_assert_eq!(header.len, header_len);
 
@@ -146,8 +146,9 @@ impl<'a> EncodedRecord<'a> {
         Ok(())
     }
 
-    /// Sets the offsets and the store timestamp in the header, and passes the record to `put` in
-    /// four pieces: the header, the body, the topic with two length fields, and the properties.
+    /// Sets the offsets, the store timestamp and the checksum in the header, and passes the record
+    /// to `put` in four pieces: the header, the body, the topic with two length fields, and the
+    /// properties.
     pub(crate) fn write(
         &mut self,
         queue_offset: i64,
@@ -159,9 +160,6 @@ impl<'a> EncodedRecord<'a> {
         self.header[PHY_OFFSET_AT..SYS_FLAG_AT].copy_from_slice(&phy_offset.to_be_bytes());
         self.header[self.store_timestamp_pos..self.store_timestamp_pos + 8]
             .copy_from_slice(&store_timestamp.to_be_bytes());
-
-        put(&self.header[..self.header_len]);
-        put(self.body);
 
         // Build the third piece: the topic's length (1 byte, or 2 in version 2), the topic, and the
         // length of the properties (2 bytes).
@@ -184,7 +182,15 @@ impl<'a> EncodedRecord<'a> {
         };
         topic_piece[topic_end..topic_end + 2]
             .copy_from_slice(&(properties.len() as u16).to_be_bytes());
-        put(&topic_piece[..topic_end + 2]);
+        let topic_piece = &topic_piece[..topic_end + 2];
+
+        let header = &mut self.header[..self.header_len];
+        let checksum = header_checksum(header, &[topic_piece, properties]);
+        header[checksum_range(self.header_len)].copy_from_slice(&checksum);
+
+        put(header);
+        put(self.body);
+        put(topic_piece);
         put(properties);
     }
 }

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::BytesMut;
 
-use crate::commit_log::record;
+use crate::commit_log::record::{self, StoredRecord};
 use crate::commit_log::ring::TailCacheReader;
 use crate::consume_queue::{ConsumeQueue, CqUnit, UNIT};
 use crate::put::DispatchedMessage;
@@ -239,21 +239,26 @@ impl MessageStore {
         out: &mut BytesMut,
     ) -> GetMessageResult {
         runtime::blocking::debug_assert_may_block();
-        let mut buffer = self.cold_read_buffers.acquire();
-        let outcome = self.get(
-            None,
-            request,
-            ReadPurpose::Deliver,
-            out,
-            Some(&mut buffer),
-            &mut Vec::new(),
-        );
-        drop(buffer);
+        let mut read = || {
+            let mut buffer = self.cold_read_buffers.acquire();
+            let units = &mut Vec::new();
+            let purpose = ReadPurpose::Deliver;
+            self.get(None, request, purpose, out, Some(&mut buffer), units)
+        };
+
+        // Here, `Cold` means that the first record or its unit is corrupted. A unit has been rebuilt
+        // by now, and a record is usually repaired within moments.
+        let mut outcome = read();
+        if outcome == NonBlockingGetOutcome::Cold {
+            self.wait_for_new_repairs();
+            outcome = read();
+        }
 
         let result = match outcome {
             NonBlockingGetOutcome::Done(result) => result,
             NonBlockingGetOutcome::Cold => {
-                GetMessageResult::empty(GetMessageStatus::ServiceNotAvailable, 0, 0, 0)
+                let status = GetMessageStatus::ServiceNotAvailable;
+                GetMessageResult::empty(status, request.offset, 0, 0)
             }
         };
         self.count_get(&result);
@@ -426,12 +431,14 @@ enum ScanStop {
     NotInMemory,
     /// The next unit or record cannot be read from its file.
     Unreadable,
+    /// The next unit or record is corrupted, and must be read again after its repair.
+    Corrupted,
 }
 
 /// The outcome of copying one record to the output.
 #[derive(Clone, Copy)]
 enum RecordCopy {
-    /// The record is deleted, lost or damaged.
+    /// The record has expired or is lost.
     Missing,
     /// The record exists. It was copied unless the filter has rejected it.
     Found(FilterVerdict),
@@ -462,6 +469,8 @@ struct QueueScan<'a> {
     budget: ReadBudget<'a>,
     /// Records that begin below this position are assumed not to be in the page cache.
     on_disk_below: u64,
+    /// The records of the loaded units are looked up in the ring only from this position on.
+    ring_start: u64,
     max_units: usize,
     max_filter_bytes: usize,
 
@@ -531,6 +540,7 @@ impl<'a> QueueScan<'a> {
             record_filter,
             budget: ReadBudget::new(&store.filter_throttle, &*store.clock, may_block),
             on_disk_below: log_end.saturating_sub(in_memory_bytes),
+            ring_start: u64::MAX,
             max_units,
             max_filter_bytes,
             result: GetMessageResult::empty(
@@ -582,6 +592,10 @@ impl<'a> QueueScan<'a> {
                 // Skip a unit that has no record, or whose record is in a log file that is gone.
                 let phy_offset = unit.phy_offset as u64;
                 if unit.is_filler() || !unit.is_written() || phy_offset < self.removed_below {
+                    // Recovery leaves a filler for a corrupted record, until the record is repaired.
+                    if unit.is_filler() && store.log.corrupted_ranges.has_pending_gaps() {
+                        return ControlFlow::Break(ScanStop::Corrupted);
+                    }
                     self.advance();
                     continue;
                 }
@@ -656,6 +670,7 @@ impl<'a> QueueScan<'a> {
                 && queues
                     .light_queue_index
                     .units_in_memory(topic, offset, count, units));
+        self.ring_start = self.store.tail_cache.min_offset();
         if is_in_memory {
             return ControlFlow::Continue(());
         }
@@ -663,10 +678,18 @@ impl<'a> QueueScan<'a> {
             return ControlFlow::Break(ScanStop::NotInMemory);
         }
 
-        if let Err(error) = queues.units(self.queue, offset, count, units) {
+        if let Err(error) = self.store.checked_units(self.queue, offset, count, units) {
             tracing::error!(topic, queue_id = self.request.queue_id, %error, "a consume queue cannot be read");
-            self.result.status = GetMessageStatus::ServiceNotAvailable;
+            if self.result.message_count == 0 {
+                self.result.status = GetMessageStatus::ServiceNotAvailable;
+            }
             return ControlFlow::Break(ScanStop::Unreadable);
+        }
+
+        // A unit from a file may be corrupted, so its record must be verified. Only the path that
+        // reads the record from the log's file does that.
+        if !self.queue.is_light_queue {
+            self.ring_start = u64::MAX;
         }
 
         // No units means that the queue's file is missing. If this read has found no messages, tell
@@ -736,7 +759,7 @@ impl<'a> QueueScan<'a> {
         out: &mut BytesMut,
     ) -> Option<RecordCopy> {
         let phy_offset = unit.phy_offset as u64;
-        if phy_offset < self.store.tail_cache.min_offset() {
+        if phy_offset < self.ring_start {
             return None;
         }
 
@@ -797,8 +820,8 @@ impl<'a> QueueScan<'a> {
         };
 
         let bytes = match buffer.record(&self.store.log, unit, read_ahead_end) {
-            Ok(Some(bytes)) => bytes,
-            Ok(None) => return ControlFlow::Continue(RecordCopy::Missing),
+            Ok(Some(bytes)) if self.is_expected_record(bytes, phy_offset) => bytes,
+            Ok(_) => return self.examine_invalid_record(unit),
             Err(_) => {
                 // Report the error only if no earlier record was found. Otherwise the read returns
                 // the earlier records as a success.
@@ -816,13 +839,61 @@ impl<'a> QueueScan<'a> {
             // next record.
             let _ = self.budget.spend(bytes.len() / COPIED_BYTES_PER_STEP);
         } else {
-            // Leave a damaged record out, because clients ignore everything after it in a response.
-            if !record::is_valid(bytes, phy_offset) {
-                return ControlFlow::Continue(RecordCopy::Missing);
-            }
             out.extend_from_slice(bytes);
         }
         ControlFlow::Continue(RecordCopy::Found(verdict))
+    }
+
+    /// Whether `bytes` are intact, and are the record at the scan's current offset.
+    #[inline]
+    fn is_expected_record(&self, bytes: &[u8], phy_offset: u64) -> bool {
+        let queue = self.queue;
+        let offset = self.result.next_begin_offset;
+        if !record::is_valid(bytes, phy_offset) {
+            return false;
+        }
+        if queue.is_light_queue {
+            return !record::is_filler(bytes);
+        }
+
+        // Without `enableLmq`, a light queue has ordinary files. Its offsets are in the properties.
+        record::is_in_queue(bytes, queue.topic(), queue.queue_id(), offset)
+            || StoredRecord::parse(bytes, false).is_some_and(|record| {
+                record.offset_in(queue.topic(), queue.queue_id()) == Some(offset)
+            })
+    }
+
+    /// Decides what to do if `unit` does not point to its record. The record is skipped only if it
+    /// has expired or is lost. If the log is intact, the unit is rebuilt.
+    #[cold]
+    fn examine_invalid_record(&self, unit: CqUnit) -> ControlFlow<ScanStop, RecordCopy> {
+        let store = self.store;
+        let phy_offset = unit.phy_offset as u64;
+        let offset = self.result.next_begin_offset;
+        let has_expired = phy_offset < store.log.min_offset()
+            && (self.queue.is_light_queue || !store.has_predecessor(self.queue, offset));
+        if has_expired || store.log.is_lost(phy_offset) {
+            return ControlFlow::Continue(RecordCopy::Missing);
+        }
+
+        // The units of a light queue have checksums of their own, so they are never rebuilt here.
+        let is_lost = if self.queue.is_light_queue {
+            let record = store.record_at_known_position(phy_offset);
+            record.map(|bytes| bytes.is_none_or(|bytes| bytes.len() != unit.size as usize))
+        } else {
+            store.is_record_lost(phy_offset)
+        };
+        match is_lost {
+            Ok(true) => return ControlFlow::Continue(RecordCopy::Missing),
+            Ok(false) if !self.queue.is_light_queue => {
+                if let Err(error) = store.rebuild_units(self.queue, offset) {
+                    let logger = &store.log.read_error_logger;
+                    logger.of_queue(self.queue.topic(), self.queue.queue_id(), error);
+                }
+            }
+            Ok(false) | Err(_) => {}
+        }
+        ControlFlow::Break(ScanStop::Corrupted)
     }
 
     /// Applies the filter to the record that was copied to `out[record_start..]`. A matching record
@@ -850,6 +921,7 @@ impl<'a> QueueScan<'a> {
         };
 
         if verdict == FilterVerdict::Matched {
+            record::clear_header_checksum(&mut out[record_start..]);
             self.result.status = GetMessageStatus::Found;
             self.result.message_count += 1;
             self.result.total_bytes += unit.size as usize;
@@ -888,7 +960,8 @@ impl<'a> QueueScan<'a> {
         output_start: usize,
         out: &mut BytesMut,
     ) -> NonBlockingGetOutcome {
-        if stop == Some(ScanStop::NotInMemory) && self.result.message_count == 0 {
+        let must_repeat = matches!(stop, Some(ScanStop::NotInMemory | ScanStop::Corrupted));
+        if must_repeat && self.result.message_count == 0 {
             return NonBlockingGetOutcome::Cold;
         }
 

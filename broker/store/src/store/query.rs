@@ -8,17 +8,15 @@ use bytes::Bytes;
 
 use crate::commit_log::frame::{FRAME_HEADER, RaftFrameHeader};
 use crate::commit_log::record;
-use crate::commit_log::record::{END_FILE_MIN_BLANK, PeekResult, StoredRecord};
+use crate::commit_log::record::{
+    END_FILE_MIN_BLANK, HeaderCheck, MAX_STORED_BODY_BYTES, PeekResult, StoredRecord,
+};
 use crate::consume_queue::{ConsumeQueue, CqUnit, partition};
 use crate::error::{ReadError, StoreError};
 use crate::store::{BoundaryType, MessageStore, QueryMessageResult};
 
 /// How long running consumers are expected to need to reconnect after their master has failed.
 const CONSUMER_RECONNECT_WINDOW: Duration = Duration::from_mins(10);
-
-/// The longest body that a record can have, even if `maxMessageSize` has been lowered since it was
-/// stored. A longer body would not fit into a frame of the remoting protocol.
-const MAX_STORED_BODY_BYTES: usize = 16 << 20;
 
 /// Maximum number of records that one query by key returns, even if more are requested (upstream
 /// `maxMsgsNumBatch`).
@@ -36,6 +34,19 @@ const MAX_SKIPPED_FRAMES: usize = 256;
 fn is_unit_of(unit: CqUnit, record: &StoredRecord<'_>) -> bool {
     u64::try_from(unit.phy_offset) == Ok(record.phy_offset)
         && usize::try_from(unit.size) == Ok(record.size)
+}
+
+/// Whether `bytes` are a valid record for this position, and are not a filler.
+fn is_message(bytes: &[u8], phy_offset: u64) -> bool {
+    record::is_valid(bytes, phy_offset) && !record::is_filler(bytes)
+}
+
+/// A record whose body was left out.
+struct BodylessRecord {
+    bytes: Vec<u8>,
+    /// The size of the record in the log.
+    stored_size: usize,
+    header_check: HeaderCheck,
 }
 
 /// Parses a record whose body was left out, and restores its stored `size`. Returns `None` unless
@@ -94,7 +105,8 @@ impl MessageStore {
             for &(position, size) in &remaining[..record_count] {
                 let record_start = out_start + (position - group_start) as usize;
                 let range = record_start..record_start + size as usize;
-                if was_group_read && record::is_valid(&out[range.clone()], position) {
+                if was_group_read && is_message(&out[range.clone()], position) {
+                    record::clear_header_checksum(&mut out[range.clone()]);
                     ranges.push(Some(range));
                 } else {
                     // The group could not be read, or this record is damaged. Read the record
@@ -137,7 +149,7 @@ impl MessageStore {
         let Some(bytes) = self.record_at_known_position(position)? else {
             return Ok(None);
         };
-        if bytes.len() != size as usize || !record::is_valid(&bytes, position) {
+        if bytes.len() != size as usize {
             return Ok(None);
         }
 
@@ -154,17 +166,59 @@ impl MessageStore {
     ///
     /// If a file cannot be read now.
     pub fn record_at(&self, phy_offset: u64) -> Result<Option<Bytes>, ReadError> {
-        let bytes = self.read_record(phy_offset, self.max_record_bytes())?;
-        let Some(record) = bytes.as_ref().and_then(|b| StoredRecord::parse(b, false)) else {
+        let bytes = self.read_unverified(phy_offset, self.max_record_bytes())?;
+        let record = bytes.as_ref().and_then(|b| StoredRecord::parse(b, false));
+        if !self.is_listed(record.as_ref())? {
+            self.check_not_awaiting_repair(phy_offset)?;
             return Ok(None);
+        }
+        self.verify_or_read_again(phy_offset, bytes)
+    }
+
+    /// Whether the queue of a record has the record at its position.
+    fn is_listed(&self, record: Option<&StoredRecord<'_>>) -> Result<bool, ReadError> {
+        let Some(record) = record else {
+            return Ok(false);
         };
         let Some(queue) = self.try_find_queue(record.topic, record.queue_id)? else {
-            return Ok(None);
+            return Ok(false);
         };
-
         let unit = self.read_unit(&queue, record.queue_offset)?;
-        let is_listed = unit.is_some_and(|unit| is_unit_of(unit, &record));
-        Ok(if is_listed { bytes } else { None })
+        Ok(unit.is_some_and(|unit| is_unit_of(unit, record)))
+    }
+
+    /// Fails if `phy_offset` is known to await repair. A client can name any position, so the log
+    /// is not searched for corruption.
+    fn check_not_awaiting_repair(&self, phy_offset: u64) -> Result<(), ReadError> {
+        if self.log.corrupted_ranges.around(phy_offset).is_some() {
+            self.is_record_lost(phy_offset)?;
+        }
+        Ok(())
+    }
+
+    /// Verifies the `bytes` that were read at a trusted position. If they are invalid although the
+    /// log is not corrupted there, reads them again, because they may just have been repaired.
+    fn verify_or_read_again(
+        &self,
+        phy_offset: u64,
+        mut bytes: Option<Vec<u8>>,
+    ) -> Result<Option<Bytes>, ReadError> {
+        let is_valid = |bytes: &Vec<u8>| record::is_valid(bytes, phy_offset);
+        if !bytes.as_ref().is_some_and(is_valid) {
+            let is_visible = phy_offset < self.confirm_offset();
+            if !is_visible || self.is_record_lost(phy_offset)? {
+                return Ok(None);
+            }
+            bytes = self
+                .read_unverified(phy_offset, usize::MAX)?
+                .filter(is_valid);
+        }
+
+        let message = bytes.filter(|bytes| !record::is_filler(bytes));
+        Ok(message.map(|mut bytes| {
+            record::clear_header_checksum(&mut bytes);
+            bytes.into()
+        }))
     }
 
     /// The size of the longest possible record. At a position that a client names, the bytes may be
@@ -188,8 +242,8 @@ impl MessageStore {
         }
     }
 
-    /// Appends up to `count` units of a consume queue to `out`. Units in a missing or damaged part
-    /// of the queue are not returned.
+    /// Appends up to `count` units of a consume queue to `out`. Units in a missing part of the queue
+    /// are not returned.
     fn read_units(
         &self,
         queue: &ConsumeQueue,
@@ -197,7 +251,7 @@ impl MessageStore {
         count: usize,
         out: &mut Vec<CqUnit>,
     ) -> Result<(), ReadError> {
-        match self.queues.units(queue, offset, count, out) {
+        match self.checked_units(queue, offset, count, out) {
             Err(error) if error.kind() != io::ErrorKind::InvalidData => {
                 let errors = &self.log.read_error_logger;
                 Err(errors.of_queue(queue.topic(), queue.queue_id(), error))
@@ -213,18 +267,24 @@ impl MessageStore {
     }
 
     /// Returns the visible record at a trusted position, that is, a position from a consume queue,
-    /// the index or the result of an append. Returns `None` if the record has expired, is missing
-    /// or is damaged. May read from disk.
+    /// the index or the result of an append. Returns `None` if the record has expired or is lost.
+    /// May read from disk.
     ///
     /// # Errors
     ///
-    /// If a file cannot be read now.
+    /// If a file cannot be read now, or if the record awaits repair.
     pub fn record_at_known_position(&self, phy_offset: u64) -> Result<Option<Bytes>, ReadError> {
-        self.read_record(phy_offset, usize::MAX)
+        let bytes = self.read_unverified(phy_offset, usize::MAX)?;
+        self.verify_or_read_again(phy_offset, bytes)
     }
 
-    /// Returns the visible record at `phy_offset`, unless it is longer than `max_bytes`.
-    fn read_record(&self, phy_offset: u64, max_bytes: usize) -> Result<Option<Bytes>, ReadError> {
+    /// Returns the visible record at `phy_offset`, unless it is longer than `max_bytes`. Does not
+    /// compare its checksums.
+    fn read_unverified(
+        &self,
+        phy_offset: u64,
+        max_bytes: usize,
+    ) -> Result<Option<Vec<u8>>, ReadError> {
         let visible_bytes = self.confirm_offset().saturating_sub(phy_offset);
         if phy_offset < self.min_phy_offset() || visible_bytes < END_FILE_MIN_BLANK {
             return Ok(None);
@@ -246,11 +306,11 @@ impl MessageStore {
             && size as u64 <= segment_rest.min(visible_bytes)
             && read(size, &mut bytes)?
             && StoredRecord::parse(&bytes, false).is_some_and(|r| r.phy_offset == phy_offset);
-        Ok(is_found.then(|| bytes.into()))
+        Ok(is_found.then_some(bytes))
     }
 
     /// The record at this offset of a queue, or the queue's first record if the queue begins later.
-    /// `None` if the record has expired, is missing or is damaged.
+    /// `None` if the record has expired or is lost.
     ///
     /// # Errors
     ///
@@ -285,7 +345,8 @@ impl MessageStore {
             return None;
         }
 
-        let bytes = read(phy_offset.checked_add(size as u64)?)?;
+        let mut bytes = read(phy_offset.checked_add(size as u64)?)?;
+        record::clear_header_checksum(&mut bytes);
         let record = StoredRecord::parse(&bytes, false).filter(|r| r.phy_offset == phy_offset)?;
 
         // The position is not trusted, so check that the record's queue lists the record at this
@@ -311,30 +372,34 @@ impl MessageStore {
                 false
             })
         });
-        let Some((bytes, size)) = bodyless else {
+        let Some(bodyless) = bodyless else {
+            self.check_not_awaiting_repair(phy_offset)?;
             return read_error.map_or(Ok(None), Err);
         };
 
-        let Some(record) = parse_bodyless(&bytes, phy_offset, size) else {
+        let record = parse_bodyless(&bodyless.bytes, phy_offset, bodyless.stored_size);
+        if !self.is_listed(record.as_ref())? {
+            self.check_not_awaiting_repair(phy_offset)?;
             return Ok(None);
-        };
-        let Some(queue) = self.try_find_queue(record.topic, record.queue_id)? else {
+        }
+        if bodyless.header_check == HeaderCheck::Corrupted {
+            self.is_record_lost(phy_offset)?;
             return Ok(None);
-        };
-        let unit = self.read_unit(&queue, record.queue_offset)?;
-        let is_listed = unit.is_some_and(|unit| is_unit_of(unit, &record));
-        Ok(is_listed.then_some(bytes))
+        }
+        Ok(Some(bodyless.bytes))
     }
 
     /// Like [`MessageStore::bodyless_record_at`], but only from memory. Never reads a file.
     pub fn bodyless_record_in_memory(&self, phy_offset: u64) -> Option<Vec<u8>> {
         let mut cursor = self.tail_cache.cursor();
-        let (bytes, size) = self.read_around_body(phy_offset, |position, len, out| {
+        let BodylessRecord {
+            bytes, stored_size, ..
+        } = self.read_around_body(phy_offset, |position, len, out| {
             let end = position + len as u64;
             cursor.read(position, end, |piece| out.extend_from_slice(piece))
         })?;
 
-        let record = parse_bodyless(&bytes, phy_offset, size)?;
+        let record = parse_bodyless(&bytes, phy_offset, stored_size)?;
         let unit =
             self.queues
                 .unit_in_memory(record.topic, record.queue_id, record.queue_offset)?;
@@ -342,14 +407,14 @@ impl MessageStore {
     }
 
     /// Joins the parts before and after the body of the visible record at `phy_offset` into a
-    /// record with an empty body. Also returns the size of the stored record.
+    /// record with an empty body.
     ///
     /// `read` gets a log position and a length. It appends those bytes, or returns false.
     fn read_around_body(
         &self,
         phy_offset: u64,
         mut read: impl FnMut(u64, usize, &mut Vec<u8>) -> bool,
-    ) -> Option<(Vec<u8>, usize)> {
+    ) -> Option<BodylessRecord> {
         let visible_bytes = self.confirm_offset().saturating_sub(phy_offset);
         if phy_offset < self.min_phy_offset() || visible_bytes < END_FILE_MIN_BLANK {
             return None;
@@ -376,11 +441,19 @@ impl MessageStore {
             return None;
         }
 
+        let (header, tail) = bytes.split_at_checked(body.start)?;
+        let header_check = HeaderCheck::of_parts(header, tail);
+        record::clear_header_checksum(&mut bytes);
+
         // The record begins with its size, and the body follows its length. Both take four bytes.
         let bodyless_size = bytes.len() as u32;
         bytes[..4].copy_from_slice(&bodyless_size.to_be_bytes());
         bytes[body.start - 4..body.start].fill(0);
-        Some((bytes, size))
+        Some(BodylessRecord {
+            bytes,
+            stored_size: size,
+            header_check,
+        })
     }
 
     /// Returns up to `max` records whose key or unique key has the same hash as `key`, stored

@@ -8,6 +8,7 @@
 //! [`MessageStore::append_received`]. Their messages are read back from the log after the entries
 //! are committed, as on a slave.
 
+use super::corruption::VerifyCursor;
 use super::*;
 
 /// Where a frame of this length will start: at the end of the log, or in the next segment if the
@@ -34,6 +35,16 @@ impl MessageStore {
         let mut header = Vec::with_capacity(FRAME_HEADER);
         self.read_log(position, FRAME_HEADER, &mut header)?;
         Ok(RaftFrameHeader::parse(&header).filter(|f| f.phy_offset == position))
+    }
+
+    /// Like [`Self::header_at`], for a position at which a frame must start. If none does, lists the
+    /// header for repair.
+    fn expected_header_at(&self, position: u64) -> Result<Option<RaftFrameHeader>, StoreError> {
+        let header = self.header_at(position)?;
+        if header.is_none() {
+            self.is_record_lost(position)?;
+        }
+        Ok(header)
     }
 
     /// Index and term of the last entry.
@@ -68,7 +79,8 @@ impl MessageStore {
     ///
     /// If the store has no Raft log or a frame header cannot be read.
     pub fn frame(&self, index: u64) -> Result<Option<RaftFrameHeader>, StoreError> {
-        self.frame_index()?.frame(index, |at| self.header_at(at))
+        self.frame_index()?
+            .frame(index, |at| self.expected_header_at(at))
     }
 
     /// Returns the term of an entry. This also works for the last compacted entry, which directly
@@ -78,7 +90,8 @@ impl MessageStore {
     ///
     /// If the store has no Raft log or a frame header cannot be read.
     pub fn entry_term(&self, index: u64) -> Result<Option<u64>, StoreError> {
-        self.frame_index()?.term(index, |at| self.header_at(at))
+        self.frame_index()?
+            .term(index, |at| self.expected_header_at(at))
     }
 
     /// Returns the end position of an entry. For the last compacted entry, which directly precedes
@@ -110,14 +123,22 @@ impl MessageStore {
 
         let start = out.len();
         self.read_log(frame.phy_offset, frame.frame_len as usize, out)?;
-        if RaftFrameHeader::parse(&out[start..]) != Some(*frame) {
-            out.truncate(start);
-            return Err(StoreError::Damaged(format!(
-                "entry {} is not at its position in the log",
-                frame.index
-            )));
+        let is_intact = if frame.phy_offset >= self.oldest_in_memory() {
+            RaftFrameHeader::parse(&out[start..]) == Some(*frame)
+        } else {
+            frame.verify(&out[start..])
+        };
+        if is_intact {
+            return Ok(());
         }
-        Ok(())
+
+        // If the frame is corrupted, this lists it for repair.
+        out.truncate(start);
+        self.verify(frame.phy_offset..frame.end(), &mut VerifyCursor::default())?;
+        Err(StoreError::Damaged(format!(
+            "entry {} is damaged, or is not at its position in the log",
+            frame.index
+        )))
     }
 
     /// Opens the gate, so that `append` is allowed and creates entries of this term.

@@ -334,6 +334,8 @@ impl MessageStore {
     /// written offset and at the end of the segment. Padding is read as zeros. Returns the number
     /// of bytes appended.
     ///
+    /// The bytes are not verified. See [`Self::verify`].
+    ///
     /// # Errors
     ///
     /// If `position` is outside the written log, or reading fails.
@@ -445,6 +447,11 @@ impl MessageStore {
             .missing()
             .first()
             .map(|segment| segment.base_offset)
+    }
+
+    /// Whether `position` lies in a gap of the log. See [`Self::first_missing`].
+    pub fn is_file_missing(&self, position: u64) -> bool {
+        self.log.is_lost(position)
     }
 
     /// How the last process that used this store ended.

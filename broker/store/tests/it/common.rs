@@ -123,7 +123,6 @@ pub(crate) fn append(
             born_host: host(),
             store_host: host(),
             reconsume_times: 0,
-            prepared_transaction_offset: 0,
             body: m.body,
             properties: properties.as_bytes(),
             tags_code: TagsCode::Hash(m.tags),

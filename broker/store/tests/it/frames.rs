@@ -37,7 +37,7 @@ pub(crate) fn commit_all(store: &MessageStore) {
 }
 
 /// Copies all missing entries from one store to another.
-fn copy(from: &MessageStore, to: &MessageStore) {
+pub(crate) fn copy(from: &MessageStore, to: &MessageStore) {
     for index in to.last_entry().index + 1..=from.last_entry().index {
         let frame = from.frame(index).unwrap().unwrap();
         let mut bytes = Vec::new();

@@ -41,7 +41,6 @@ fn with_message<T>(
         born_host: host(),
         store_host: host(),
         reconsume_times: 0,
-        prepared_transaction_offset: 0,
         body: b"body",
         properties: properties.as_bytes(),
         tags_code: TagsCode::Hash(0),

@@ -4,6 +4,7 @@
 
 mod basic;
 mod common;
+mod corruption;
 mod damage;
 mod faults;
 mod filter_budget;

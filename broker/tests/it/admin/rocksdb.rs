@@ -30,7 +30,6 @@ fn append(rig: &TestBroker, topic: &str, key: &str, more: &[(&str, &str)]) -> u6
         born_host: state.node.store_host(),
         store_host: state.node.store_host(),
         reconsume_times: 0,
-        prepared_transaction_offset: 0,
         body: key.as_bytes(),
         properties: &properties,
         tags_code: TagsCode::Hash(0),

@@ -1,0 +1,366 @@
+//! Repairs corrupted parts of this broker's log from the other members of its group, and runs the
+//! scrubber that looks for such parts. See `docs/adr/0029-corruption.md`.
+//!
+//! Any member can ask any other, whatever their roles are. The request returns raw bytes, and the
+//! store of the member that asks verifies them.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use broker_core::BrokerState;
+use broker_core::node::role::ReplicaRole;
+use config::broker::BrokerRole;
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use protocol::{RemotingCommand, response_code};
+use remoting::RemotingClient;
+use runtime::task::spawn_blocking;
+use store::{CorruptedRange, LogCopy, MessageStore, RepairOutcome, RepairPlan, StoreError};
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::dledger::service::DLedgerHandle;
+use super::ha::registered_members;
+
+/// Asks a member of the same group for a range of its log. Upstream does not use this code.
+pub(crate) const HA_READ_LOG: i32 = 21_006;
+/// The maximum number of bytes in one response to [`HA_READ_LOG`].
+const MAX_READ_BYTES: u64 = 1 << 20;
+/// The response field with the member's confirm offset.
+const CONFIRM_OFFSET: &str = "confirmOffset";
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// The pause before the members are asked again about a range that is still corrupted.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The scrubber leaves the disk to returning consumers for this long after a start.
+const SCRUB_START_DELAY: Duration = Duration::from_mins(1);
+/// How many bytes the scrubber verifies between two pauses.
+const SCRUB_STEP_BYTES: u64 = 1 << 20;
+/// The longest pause between two steps of the scrubber, so that a small log is verified soon.
+const MAX_SCRUB_PAUSE: Duration = Duration::from_secs(1);
+
+/// Serves [`HA_READ_LOG`]. The response has the bytes from the position `from` on. It ends at `to`,
+/// or earlier at the end of a file or of the log, and is empty if the log lacks `from`. May block.
+pub(crate) fn read_log(broker: &Arc<BrokerState>, request: &RemotingCommand) -> RemotingCommand {
+    let refuse = |remark: String| RemotingCommand::error(response_code::SYSTEM_ERROR, remark);
+    let position = |name| request.ext(name)?.parse::<u64>().ok();
+    let (Some(from), Some(to)) = (position("from"), position("to")) else {
+        return refuse("the fields from and to must be positions in the log".to_owned());
+    };
+
+    // A broker of another group may have taken over the address of a member.
+    let group = group_name(broker);
+    if request.ext("group") != Some(&group) {
+        return refuse(format!("this broker belongs to {group}"));
+    }
+
+    let store = &broker.store;
+    let confirm_offset = store.confirm_offset();
+    let truncation_count = store.truncation_count();
+    let has_position = (store.min_phy_offset()..store.written_offset()).contains(&from)
+        && !store.is_file_missing(from);
+    let max_bytes = to.saturating_sub(from).min(MAX_READ_BYTES) as usize;
+
+    let mut bytes = Vec::new();
+    if has_position && let Err(error) = store.read_range(from, max_bytes, &mut bytes) {
+        return refuse(store::error_chain(&error));
+    }
+    if store.truncation_count() != truncation_count {
+        return refuse("the log has just been truncated".to_owned());
+    }
+    RemotingCommand::response(response_code::SUCCESS)
+        .with_ext(CONFIRM_OFFSET, confirm_offset.to_string())
+        .with_body(bytes)
+}
+
+fn group_name(broker: &BrokerState) -> String {
+    let config = &broker.node.settings.raw_config;
+    format!("{}/{}", config.broker_cluster_name, config.broker_name)
+}
+
+/// Repairs the ranges that the store lists as corrupted.
+pub(crate) struct LogRepair {
+    broker: Arc<BrokerState>,
+    client: RemotingClient,
+    has_new_range: Arc<Notify>,
+}
+
+/// The other members of the group.
+#[derive(Debug, Default)]
+struct OtherMembers {
+    /// The addresses of their main ports.
+    addresses: BTreeSet<String>,
+    /// False if the group may have a member whose address is unknown.
+    is_complete: bool,
+}
+
+impl LogRepair {
+    pub(crate) fn new(broker: &Arc<BrokerState>) -> Self {
+        Self {
+            broker: Arc::clone(broker),
+            client: broker.other_masters_client.clone(),
+            has_new_range: Arc::default(),
+        }
+    }
+
+    /// Makes the store's readers wait for repairs instead of skipping corrupted records. They wait
+    /// forever unless [`Self::run`] is called.
+    pub(crate) fn hold_reads(&self) {
+        let has_new_range = Arc::clone(&self.has_new_range);
+        self.broker
+            .store
+            .on_corruption(Box::new(move || has_new_range.notify_one()));
+    }
+
+    /// Repairs or gives up each corrupted range. Never returns.
+    pub(crate) async fn run(&self, dledger: Option<&DLedgerHandle>) {
+        loop {
+            let ranges = self.broker.store.corruption_report().awaiting_repair;
+            if ranges.is_empty() {
+                self.has_new_range.notified().await;
+                continue;
+            }
+
+            let members = self.other_members(dledger).await;
+            let mut has_progressed = false;
+            for corrupted in ranges {
+                let position = corrupted.range.start;
+                match self.resolve(&corrupted, &members).await {
+                    Ok(is_resolved) => has_progressed |= is_resolved,
+                    Err(error) => {
+                        let error = store::error_chain(&error);
+                        tracing::warn!(position, error, "cannot repair the commit log now");
+                    }
+                }
+            }
+
+            if !has_progressed {
+                let _ = tokio::time::timeout(RETRY_INTERVAL, self.has_new_range.notified()).await;
+            }
+        }
+    }
+
+    /// Repairs at least a part of a range, or gives the range up. Returns false if that has to wait
+    /// for a member that may have an intact copy.
+    async fn resolve(
+        &self,
+        corrupted: &CorruptedRange,
+        members: &OtherMembers,
+    ) -> Result<bool, StoreError> {
+        let start = corrupted.range.start;
+        let Some(plan) = self.on_store(move |store| store.plan_repair(start)).await? else {
+            return Ok(true);
+        };
+        if let Some(copy) = self.broker.store.cached_copy(&plan)
+            && self.repair(&plan, copy).await? == RepairOutcome::Repaired
+        {
+            return Ok(true);
+        }
+
+        // Ask all members at once, so that one that is down does not delay the repair.
+        let mut copies: FuturesUnordered<_> = members
+            .addresses
+            .iter()
+            .map(|address| self.fetch_copy(address, &plan))
+            .collect();
+        let mut may_have_copy = !members.is_complete;
+        while let Some(copy) = copies.next().await {
+            let outcome = match copy {
+                Some(copy) => self.repair(&plan, copy).await?,
+                None => RepairOutcome::Undecided,
+            };
+            match outcome {
+                RepairOutcome::Repaired => return Ok(true),
+                RepairOutcome::NoIntactCopy => {}
+                RepairOutcome::Undecided => may_have_copy = true,
+            }
+        }
+        drop(copies);
+
+        let max_wait_seconds = self.broker.node.config().max_repair_wait_seconds;
+        let has_waited_enough = u64::try_from(max_wait_seconds)
+            .is_ok_and(|seconds| corrupted.age >= Duration::from_secs(seconds));
+        if may_have_copy && !has_waited_enough {
+            return Ok(false);
+        }
+        self.on_store(move |store| store.give_up(&plan)).await?;
+        Ok(true)
+    }
+
+    async fn repair(&self, plan: &RepairPlan, copy: LogCopy) -> Result<RepairOutcome, StoreError> {
+        let plan = plan.clone();
+        self.on_store(move |store| store.repair(&plan, &copy)).await
+    }
+
+    async fn on_store<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&MessageStore) -> T + Send + 'static,
+    ) -> T {
+        on_store(&self.broker.store, work).await
+    }
+
+    /// Fetches the bytes of `plan` from a member. Returns `None` if the member does not provide
+    /// them, for example because it is down or is one of Apache's brokers.
+    async fn fetch_copy(&self, address: &str, plan: &RepairPlan) -> Option<LogCopy> {
+        let (wanted, confirm_offset) = self.fetch(address, plan.wanted.clone()).await?;
+        let (anchor, _) = self.fetch(address, plan.anchor.clone()).await?;
+        Some(LogCopy {
+            wanted,
+            anchor,
+            confirm_offset,
+        })
+    }
+
+    /// Returns as much of the start of `range` as a member has, and the member's confirm offset.
+    async fn fetch(&self, address: &str, range: Range<u64>) -> Option<(Vec<u8>, u64)> {
+        let mut bytes = Vec::new();
+        let mut lowest_confirm_offset = u64::MAX;
+        let mut position = range.start;
+
+        while position < range.end {
+            let request = RemotingCommand::request(HA_READ_LOG)
+                .with_ext("group", group_name(&self.broker))
+                .with_ext("from", position.to_string())
+                .with_ext("to", range.end.to_string());
+            let response = self
+                .client
+                .invoke_or_disconnect(address, request, REQUEST_TIMEOUT)
+                .await
+                .ok()
+                .filter(RemotingCommand::is_success)?;
+
+            let confirm_offset: u64 = response.ext(CONFIRM_OFFSET)?.parse().ok()?;
+            lowest_confirm_offset = lowest_confirm_offset.min(confirm_offset);
+            if response.body.is_empty() {
+                break;
+            }
+            bytes.extend_from_slice(&response.body);
+            position += response.body.len() as u64;
+        }
+        Some((bytes, lowest_confirm_offset))
+    }
+
+    async fn other_members(&self, dledger: Option<&DLedgerHandle>) -> OtherMembers {
+        let broker = &self.broker;
+        if broker.node.settings.dledger.is_some() {
+            let Some(addresses) = dledger.and_then(DLedgerHandle::other_main_addresses) else {
+                return OtherMembers::default();
+            };
+            return OtherMembers {
+                is_complete: addresses.iter().all(Option::is_some),
+                addresses: addresses.into_iter().flatten().collect(),
+            };
+        }
+
+        let Some(election) = broker.controller_mode_state.get() else {
+            return self.other_members_with_fixed_roles().await;
+        };
+        let own_address = broker.node.address();
+        let replica = election.replica();
+        let members = replica.state().map(|state| state.members.values());
+        OtherMembers {
+            is_complete: members.is_some(),
+            addresses: members
+                .into_iter()
+                .flatten()
+                .filter(|member| member.for_clients != own_address)
+                .map(|member| member.for_brokers.clone())
+                .collect(),
+        }
+    }
+
+    /// With fixed roles, no list of the members exists. The name servers know those that are
+    /// running, and the settings show how many there are at least.
+    async fn other_members_with_fixed_roles(&self) -> OtherMembers {
+        let broker = &self.broker;
+        let config = broker.node.config();
+        let registered = if config.namesrv_addr.is_empty() {
+            Some(Default::default())
+        } else {
+            registered_members(&config, broker.namesrv_client.clone()).await
+        };
+        let has_name_server_answered = registered.is_some();
+
+        // A master is not registered while it starts, but its slaves know it.
+        let role = broker.node.role.current();
+        let master_address = role.master.address.clone();
+        let mut client_addresses: BTreeSet<String> =
+            registered.unwrap_or_default().into_keys().collect();
+        client_addresses.extend(master_address.filter(|_| role.role == ReplicaRole::Slave));
+        client_addresses.extend(broker.replicas.slave_addresses());
+        client_addresses.remove(&broker.node.address());
+
+        let expected_count = (config.total_replicas.unsigned_abs() as usize)
+            .saturating_sub(1)
+            .max(usize::from(config.broker_role != BrokerRole::AsyncMaster))
+            .max(broker.replicas.recent_slave_count());
+        OtherMembers {
+            is_complete: has_name_server_answered && client_addresses.len() >= expected_count,
+            addresses: client_addresses
+                .into_iter()
+                .map(|address| {
+                    broker
+                        .replicas
+                        .address_for_brokers(&address)
+                        .unwrap_or(address)
+                })
+                .collect(),
+        }
+    }
+}
+
+/// Verifies the whole log once in each `scrubIntervalHours`. Returns only if that setting is 0.
+pub(crate) async fn scrub(broker: &BrokerState) {
+    let hours = broker.node.settings.raw_config.scrub_interval_hours;
+    let interval = Duration::from_hours(hours.unsigned_abs().into());
+    if interval.is_zero() {
+        return;
+    }
+
+    let store = &broker.store;
+    sleep(SCRUB_START_DELAY).await;
+    loop {
+        let started_at = Instant::now();
+        let mut remaining = on_store(store, MessageStore::begin_scrub).await;
+
+        // The pause is that of a pass over the whole log, even if this pass continues another.
+        let log_bytes = remaining.end.saturating_sub(store.min_phy_offset());
+        let step_count = log_bytes.div_ceil(SCRUB_STEP_BYTES).max(1);
+        let pause = interval.div_f64(step_count as f64).min(MAX_SCRUB_PAUSE);
+        let is_whole_log = remaining.start <= store.min_phy_offset();
+
+        while !remaining.is_empty() {
+            let next_step_at = Instant::now() + pause;
+            remaining = on_store(store, move |store| {
+                if let Err(error) = store.scrub(&mut remaining, SCRUB_STEP_BYTES) {
+                    let error = store::error_chain(&error);
+                    tracing::error!(error, "the scrubber cannot verify a file of the commit log");
+                }
+                remaining
+            })
+            .await;
+            sleep_until(next_step_at).await;
+        }
+
+        // The earlier part of the log was verified at an unknown time, so do not wait in that case.
+        if is_whole_log {
+            sleep_until(started_at + interval).await;
+        }
+    }
+}
+
+/// Runs `work` on a thread that may block.
+async fn on_store<T: Send + 'static>(
+    store: &Arc<MessageStore>,
+    work: impl FnOnce(&MessageStore) -> T + Send + 'static,
+) -> T {
+    let store = Arc::clone(store);
+    match spawn_blocking(move || work(&store)).await {
+        Ok(result) => result,
+        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+        // The runtime is shutting down, and will drop this task.
+        Err(_) => std::future::pending().await,
+    }
+}

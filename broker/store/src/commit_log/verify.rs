@@ -1,0 +1,312 @@
+//! Divides the log into intact and corrupted spans.
+//!
+//! The log is a sequence of *items*: records, the padding at the end of a segment, and Raft frames.
+//! Of a frame that contains records, only the header is an item, and its records follow as items of
+//! their own. Every item except padding contains its own position and a checksum, so it can be
+//! verified without its neighbours.
+
+use std::io;
+use std::ops::Range;
+
+use crate::commit_log::frame::{FRAME_HEADER, RaftFrameHeader, begins_frame};
+use crate::commit_log::record::{self, MAX_STORED_BODY_BYTES, PeekResult, RECORD_OVERHEAD};
+
+/// How many bytes are read at a time, unless an item is longer.
+const READ_BYTES: u64 = 256 << 10;
+/// The length of the longest record.
+pub(crate) const MAX_ITEM_BYTES: u64 = (MAX_STORED_BODY_BYTES + RECORD_OVERHEAD) as u64;
+/// The size and the magic code, by which the kind of an item is recognized.
+const PREFIX_BYTES: usize = 8;
+
+/// Reads from one segment of a log, like `pread`, and returns the number of bytes read.
+pub(crate) type ReadAt<'a> = &'a dyn Fn(u64, &mut [u8]) -> io::Result<usize>;
+
+/// One intact item, or the bytes between two intact items. A span lies within one segment.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Span {
+    pub(crate) range: Range<u64>,
+    pub(crate) is_intact: bool,
+}
+
+/// Verifies the items of a log, or of a part of a log.
+pub(crate) struct LogVerifier<'a> {
+    read_at: ReadAt<'a>,
+    segment_size: u64,
+    /// The end of the bytes that can be read. An item that extends beyond it counts as corrupted.
+    end: u64,
+    buffer: Vec<u8>,
+    buffer_start: u64,
+    /// How many more bytes may be hashed for records that turn out to be invalid. At 0, a search for
+    /// the next item finds none.
+    search_budget: u64,
+    /// Whether the current walk began at an arbitrary position.
+    may_be_in_body: bool,
+}
+
+impl<'a> LogVerifier<'a> {
+    pub(crate) fn new(read_at: ReadAt<'a>, segment_size: u64, end: u64) -> Self {
+        Self {
+            read_at,
+            segment_size,
+            end,
+            buffer: Vec::new(),
+            buffer_start: 0,
+            search_budget: u64::MAX,
+            may_be_in_body: false,
+        }
+    }
+
+    /// The end of the segment that contains `position`.
+    pub(crate) fn segment_end(&self, position: u64) -> u64 {
+        position - position % self.segment_size + self.segment_size
+    }
+
+    /// The end of the readable bytes in the segment that contains `position`.
+    fn limit(&self, position: u64) -> u64 {
+        self.segment_end(position).min(self.end).max(position)
+    }
+
+    /// Returns the bytes in `range`, or fewer if the segment or the log ends earlier.
+    pub(crate) fn bytes(&mut self, range: Range<u64>) -> io::Result<&[u8]> {
+        let limit = self.limit(range.start);
+        let end = range.end.min(limit);
+
+        let buffer_end = self.buffer_start + self.buffer.len() as u64;
+        if range.start < self.buffer_start || end > buffer_end {
+            let read_end = end.max(range.start + READ_BYTES).min(limit);
+            let mut buffer = std::mem::take(&mut self.buffer);
+            buffer.resize((read_end - range.start) as usize, 0);
+            let read_len = (self.read_at)(range.start, &mut buffer)?;
+            buffer.truncate(read_len);
+            self.buffer = buffer;
+            self.buffer_start = range.start;
+        }
+
+        let buffered = &self.buffer[(range.start - self.buffer_start) as usize..];
+        Ok(&buffered[..buffered.len().min((end - range.start) as usize)])
+    }
+
+    /// Returns the end of the intact item that starts at `position`, if there is one.
+    pub(crate) fn item_end(&mut self, position: u64) -> io::Result<Option<u64>> {
+        let segment_end = self.segment_end(position);
+        let head = self.bytes(position..position + FRAME_HEADER as u64)?;
+
+        if begins_frame(head) {
+            let frame = RaftFrameHeader::parse(head)
+                .filter(|frame| frame.phy_offset == position && frame.end() <= segment_end);
+            return Ok(match frame {
+                Some(frame) if frame.kind == RaftFrameHeader::RECORDS => {
+                    Some(position + FRAME_HEADER as u64)
+                }
+                Some(frame) => {
+                    let bytes = self.bytes(position..frame.end())?;
+                    frame.verify(bytes).then_some(frame.end())
+                }
+                None => None,
+            });
+        }
+
+        if let PeekResult::Blank { size } = record::peek(head) {
+            return Ok((position + size as u64 == segment_end).then_some(segment_end));
+        }
+
+        let Some(bytes) = self.unverified_record(position)? else {
+            return Ok(None);
+        };
+        let len = bytes.len() as u64;
+        if record::is_valid(bytes, position) {
+            return Ok(Some(position + len));
+        }
+        self.search_budget = self.search_budget.saturating_sub(len);
+        Ok(None)
+    }
+
+    /// Returns the bytes of the record at `position` if the record names that position, and its
+    /// lengths add up. Does not compare the checksums.
+    pub(crate) fn unverified_record(&mut self, position: u64) -> io::Result<Option<&[u8]>> {
+        let head = self.bytes(position..position + record::MAX_HEAD as u64)?;
+        let PeekResult::Record { size } = record::peek(head) else {
+            return Ok(None);
+        };
+
+        // Compare the size with the body's length first, so that a corrupted size cannot cause a
+        // huge read.
+        let tail_len = record::body_range(head).and_then(|body| size.checked_sub(body.end));
+        let is_plausible = tail_len.is_some_and(|len| len <= 2 * RECORD_OVERHEAD)
+            && record::i64_at(head, record::PHY_OFFSET_AT) == i64::try_from(position).ok();
+        if !is_plausible {
+            return Ok(None);
+        }
+
+        let bytes = self.bytes(position..position + size as u64)?;
+        Ok((bytes.len() == size && record::has_consistent_lengths(bytes)).then_some(bytes))
+    }
+
+    /// Returns the span that starts at `position`, which must be before the end of the log. The
+    /// result is meaningful only if an item should start there.
+    pub(crate) fn span_at(&mut self, position: u64) -> io::Result<Span> {
+        if let Some(end) = self.item_end(position)? {
+            return Ok(Span {
+                range: position..end,
+                is_intact: true,
+            });
+        }
+
+        // A body can contain bytes that look like an item, so skip the record if its size is known.
+        // A search that began inside a body must not trust a size, because that may be imitated.
+        let trusts_size = !self.may_be_in_body;
+        let known_len = self
+            .unverified_record(position)?
+            .filter(|_| trusts_size)
+            .map_or(1, <[u8]>::len);
+        let limit = self.limit(position);
+        let next_item = self.find_item(position + known_len as u64..limit)?;
+        Ok(Span {
+            range: position..next_item.unwrap_or(limit),
+            is_intact: false,
+        })
+    }
+
+    /// Returns the first position in `range` at which an intact item starts. The range must lie
+    /// within one segment.
+    pub(crate) fn find_item(&mut self, range: Range<u64>) -> io::Result<Option<u64>> {
+        for start in range.clone().step_by(READ_BYTES as usize) {
+            // Read a few more bytes, because a prefix can straddle the end of this piece.
+            let end = range.end.min(start + READ_BYTES);
+            let bytes = self.bytes(start..end + PREFIX_BYTES as u64)?;
+            if bytes.iter().all(|byte| *byte == 0) {
+                continue;
+            }
+
+            let candidates: Vec<u64> = (start..end)
+                .zip(bytes.windows(PREFIX_BYTES))
+                .filter(|(_, prefix)| {
+                    begins_frame(prefix) || record::peek(prefix) != PeekResult::Invalid
+                })
+                .map(|(position, _)| position)
+                .collect();
+            for candidate in candidates {
+                if self.search_budget == 0 {
+                    return Ok(None);
+                }
+                if self.item_end(candidate)?.is_some() {
+                    return Ok(Some(candidate));
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the span that contains `position`, which may be any position before the end of the
+    /// log.
+    ///
+    /// Only the start of a segment is known to be the start of an item. To bound the work, the
+    /// search begins two records' lengths before `position`, possibly in a body that imitates
+    /// items. It has left that body after one record's length, so later spans are real. If the
+    /// imitations cost too much work, the search begins at the start of the segment instead.
+    pub(crate) fn span_around(&mut self, position: u64) -> io::Result<Span> {
+        let segment_start = position - position % self.segment_size;
+        let near_start = position.saturating_sub(2 * MAX_ITEM_BYTES);
+        if near_start > segment_start {
+            self.search_budget = 2 * MAX_ITEM_BYTES;
+            self.may_be_in_body = true;
+            let real_span = self.walk(near_start, near_start + MAX_ITEM_BYTES);
+            self.may_be_in_body = false;
+            let has_given_up = std::mem::replace(&mut self.search_budget, u64::MAX) == 0;
+
+            let span = real_span?;
+            if span.is_intact && !has_given_up {
+                return self.walk(span.range.start, position);
+            }
+        }
+        self.walk(segment_start, position)
+    }
+
+    /// Follows the spans from `start` on, and returns the one that contains `position`.
+    fn walk(&mut self, mut start: u64, position: u64) -> io::Result<Span> {
+        debug_assert!(position < self.end);
+        loop {
+            let span = self.span_at(start)?;
+            if span.range.end > position {
+                return Ok(span);
+            }
+            start = span.range.end;
+        }
+    }
+}
+
+/// Reads from `bytes`, which are the part of a log that begins at `start`. See [`ReadAt`].
+pub(crate) fn read_slice(bytes: &[u8], start: u64, position: u64, buffer: &mut [u8]) -> usize {
+    let rest = position
+        .checked_sub(start)
+        .and_then(|index| bytes.get(index as usize..))
+        .unwrap_or_default();
+    let len = rest.len().min(buffer.len());
+    buffer[..len].copy_from_slice(&rest[..len]);
+    len
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::encoder::{CommitLogRecordFields, EncodedRecord};
+
+    const SEGMENT_BYTES: u64 = 1 << 30;
+    const BODY_BYTES: usize = 1 << 20;
+
+    fn encode(position: u64, body: &[u8]) -> Vec<u8> {
+        let host = "10.0.0.1:1".parse().unwrap();
+        let mut record = EncodedRecord::new(&CommitLogRecordFields {
+            topic: "t",
+            queue_id: 0,
+            flag: 0,
+            sys_flag: 0,
+            born_timestamp: 0,
+            born_host: host,
+            store_host: host,
+            reconsume_times: 0,
+            body,
+            properties: &[],
+        });
+        let mut bytes = Vec::new();
+        record.write(0, position, 0, |piece| bytes.extend_from_slice(piece));
+        bytes
+    }
+
+    /// Returns a log in which the second half of each body begins with an imitated record, and the
+    /// ranges of the real records.
+    fn log_with_imitations() -> (Vec<u8>, Vec<Range<u64>>) {
+        let mut log = Vec::new();
+        let mut records = Vec::new();
+        for _ in 0..40 {
+            let start = log.len() as u64;
+            let mut body = vec![0; BODY_BYTES / 2];
+            let imitation_start = start + (record::MIN_HEAD + body.len()) as u64;
+            body.extend(encode(imitation_start, b"imitation"));
+            body.resize(BODY_BYTES, 0);
+
+            log.extend(encode(start, &body));
+            records.push(start..log.len() as u64);
+        }
+        (log, records)
+    }
+
+    #[test]
+    fn a_span_far_from_the_start_of_its_segment_is_found_without_reading_that_start() {
+        let (mut log, records) = log_with_imitations();
+        log[records[38].start as usize + 500] ^= 1;
+        let read_at: ReadAt<'_> = &|position, buffer| {
+            assert!(position > records[1].start);
+            Ok(read_slice(&log, 0, position, buffer))
+        };
+        let mut verifier = LogVerifier::new(read_at, SEGMENT_BYTES, log.len() as u64);
+
+        for (index, is_intact) in [(37, true), (38, false), (39, true)] {
+            let range = records[index].clone();
+            for position in [range.start, range.start + 600_000, range.end - 1] {
+                let span = verifier.span_around(position).unwrap();
+                assert_eq!((span.range, span.is_intact), (range.clone(), is_intact));
+            }
+        }
+    }
+}

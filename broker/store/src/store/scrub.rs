@@ -1,0 +1,138 @@
+//! Verifies the log in the background, to find corruption in records that nobody reads.
+//!
+//! The scrubber uses direct I/O where the file system supports it. A buffered read would check the
+//! page cache instead of the disk, and would displace recent messages from that cache.
+
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+
+use crate::commit_log::segment::LARGEST_PAGE;
+use crate::commit_log::verify::{LogVerifier, ReadAt};
+use crate::error::StoreError;
+use crate::fs::disk::{Disk, create_empty, write_all_at};
+use crate::fs::platform::direct_read_options;
+use crate::store::MessageStore;
+
+/// The file that holds the start of the segment at which an unfinished pass continues.
+const CURSOR_FILE: &str = "scrubbed";
+/// The alignment of the position, the length and the buffer of a direct read.
+const DIRECT_ALIGNMENT: usize = 4096;
+
+impl MessageStore {
+    /// Returns the part of the log that the next pass of the scrubber covers. If the previous
+    /// process did not finish its pass, this one continues it. Blocks.
+    pub fn begin_scrub(&self) -> Range<u64> {
+        let log_start = self.log.min_offset();
+        let end = self.flushed_offset().min(self.verifiable_end());
+
+        let saved_bytes = self.disk.read(&self.config.root.join(CURSOR_FILE));
+        let saved_start = saved_bytes
+            .ok()
+            .and_then(|bytes| std::str::from_utf8(&bytes).ok()?.parse::<u64>().ok())
+            .filter(|start| start.is_multiple_of(self.log.segment_size()))
+            .filter(|start| (log_start..end).contains(start));
+        saved_start.unwrap_or(log_start)..end
+    }
+
+    /// Verifies about `max_bytes` at the start of `remaining`, the rest of a pass, and removes them
+    /// from that range. Corrupted ranges are listed for repair. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// If the log cannot be read. The pass then continues at the next file.
+    pub fn scrub(&self, remaining: &mut Range<u64>, max_bytes: u64) -> Result<(), StoreError> {
+        let log_end = self.verifiable_end();
+        remaining.start = remaining.start.max(self.log.min_offset());
+        remaining.end = remaining.end.min(log_end);
+        let start = remaining.start;
+        let Some(segment) = self.log.at(start).filter(|_| start < remaining.end) else {
+            remaining.start = remaining.end;
+            return Ok(());
+        };
+
+        let direct_file = self.disk.open(&segment.path, &direct_read_options()).ok();
+        let read_at: ReadAt<'_> = &|position, buffer| {
+            let file_offset = position - segment.base_offset;
+            let direct_result = direct_file
+                .as_ref()
+                .filter(|_| !segment.is_missing)
+                .map(|file| read_direct(&*self.disk, file, file_offset, buffer));
+            match direct_result {
+                Some(Err(error)) if error.kind() != io::ErrorKind::InvalidInput => Err(error),
+                Some(Ok(read_len)) => Ok(read_len),
+                _ => self.log.read(position, buffer),
+            }
+        };
+        let mut verifier = LogVerifier::new(read_at, self.log.segment_size(), log_end);
+
+        let step_end = (start + max_bytes).min(remaining.end).min(segment.end());
+        let result = self.scrub_range(&mut verifier, start..step_end);
+        remaining.start = *result.as_ref().unwrap_or(&segment.end());
+
+        let verified_bytes = result.as_ref().map_or(0, |end| end - start);
+        self.log
+            .corrupted_ranges
+            .count(|totals| totals.scrubbed_bytes += verified_bytes);
+        if remaining.start >= segment.end().min(remaining.end) {
+            self.save_scrub_cursor(remaining);
+        }
+        result
+            .map(drop)
+            .map_err(|e| StoreError::io("read", &segment.path, e))
+    }
+
+    /// Verifies the records that overlap `range`, and returns the end of the last one.
+    fn scrub_range(&self, verifier: &mut LogVerifier<'_>, range: Range<u64>) -> io::Result<u64> {
+        let mut position = range.start;
+        while position < range.end {
+            if let Some(end) = verifier.item_end(position)? {
+                position = end;
+                continue;
+            }
+
+            // The page cache may hide the corruption from the other readers, and from the repair.
+            let span = verifier.span_around(position)?;
+            if !span.is_intact {
+                self.drop_cached_pages(&span.range);
+                self.find_corruption(position)?;
+            }
+            position = span.range.end;
+        }
+        Ok(position)
+    }
+
+    fn drop_cached_pages(&self, range: &Range<u64>) {
+        if let Some(segment) = self.log.at(range.start) {
+            let start = (range.start - segment.base_offset) / LARGEST_PAGE * LARGEST_PAGE;
+            let end = (range.end - segment.base_offset).next_multiple_of(LARGEST_PAGE);
+            self.disk.drop_page_cache(&segment.file, start, end - start);
+        }
+    }
+
+    /// Saves where a pass continues after a restart. If that fails, a part is only verified twice.
+    fn save_scrub_cursor(&self, remaining: &Range<u64>) {
+        let path = self.config.root.join(CURSOR_FILE);
+        let _ = if remaining.is_empty() {
+            self.disk.remove_file_if_exists(&path)
+        } else {
+            let text = remaining.start.to_string();
+            create_empty(&*self.disk, &path)
+                .and_then(|file| write_all_at(&*self.disk, &file, text.as_bytes(), 0))
+        };
+    }
+}
+
+/// Reads any part of a file that was opened for direct I/O.
+fn read_direct(disk: &dyn Disk, file: &File, position: u64, out: &mut [u8]) -> io::Result<usize> {
+    let skipped_len = position as usize % DIRECT_ALIGNMENT;
+    let aligned_len = (skipped_len + out.len()).next_multiple_of(DIRECT_ALIGNMENT);
+    let mut storage = vec![0; aligned_len + DIRECT_ALIGNMENT];
+    let padding_len = storage.as_ptr().align_offset(DIRECT_ALIGNMENT);
+    let aligned = &mut storage[padding_len..][..aligned_len];
+
+    let read_len = disk.read_at(file, aligned, position - skipped_len as u64)?;
+    let len = read_len.saturating_sub(skipped_len).min(out.len());
+    out[..len].copy_from_slice(&aligned[skipped_len..][..len]);
+    Ok(len)
+}

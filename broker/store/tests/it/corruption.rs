@@ -1,0 +1,425 @@
+//! Corrupts the files of a store, and repairs them from a second store or gives them up.
+
+use std::fs;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use store::{
+    GetMessageStatus, LogCopy, MessageStore, RepairOutcome, RepairPlan, StoreConfig, VerifyCursor,
+};
+use tempfile::TempDir;
+
+use crate::common::*;
+use crate::frames::{commit_all, framed, lead};
+
+const MESSAGE_COUNT: u8 = 100;
+/// The message that most tests corrupt. It is in the first of three log files.
+const VICTIM: usize = 20;
+
+/// A stopped store with [`MESSAGE_COUNT`] messages in one queue.
+struct Member {
+    directory: TempDir,
+    config: StoreConfig,
+    records: Vec<Range<u64>>,
+}
+
+fn message_body(index: u8) -> Vec<u8> {
+    vec![index + 1; 250]
+}
+
+fn all_bodies() -> Vec<Vec<u8>> {
+    (0..MESSAGE_COUNT).map(message_body).collect()
+}
+
+impl Member {
+    /// Members with the same `time_ms` have the same bytes in their logs.
+    fn new(is_raft: bool, time_ms: i64) -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let config = if is_raft {
+            framed(directory.path())
+        } else {
+            small(directory.path())
+        };
+        let store = open_at(config.clone(), TestClock::at(time_ms));
+        if is_raft {
+            lead(&store, 1);
+        }
+
+        let mut records = Vec::new();
+        for index in 0..MESSAGE_COUNT {
+            let message = TestMessage {
+                body: &message_body(index),
+                key: "key",
+                ..Default::default()
+            };
+            let appended = append(&store, "t", 0, &[message]).unwrap();
+            store.drive_blocking();
+            records.push(appended.phy_offset..appended.end_phy_offset);
+        }
+        commit_all(&store);
+        store.shutdown();
+
+        Self {
+            directory,
+            config,
+            records,
+        }
+    }
+
+    /// Opens the store, and announces a repair task, so that reads wait instead of skipping.
+    fn start(&self) -> Arc<MessageStore> {
+        let store = open(self.config.clone());
+        store.on_corruption(Box::new(|| {}));
+        store
+    }
+
+    fn first_log_file(&self) -> PathBuf {
+        let plain_directory = self.directory.path().join("commitlog");
+        let directory = self.config.commit_log_path.as_ref();
+        directory
+            .unwrap_or(&plain_directory)
+            .join(format!("{:020}", 0))
+    }
+
+    fn first_queue_file(&self) -> PathBuf {
+        let directory = self.directory.path().join("consumequeue/t/0");
+        directory.join(format!("{:020}", 0))
+    }
+
+    /// Deletes everything that is derived from the log, so that the next start reads the whole log.
+    fn delete_derived_files(&self) {
+        let root = self.directory.path();
+        fs::remove_dir_all(root.join("consumequeue")).unwrap();
+        for name in ["offsets", "queues", "flushed"] {
+            fs::remove_file(root.join(name)).unwrap();
+        }
+    }
+
+    fn quarantined_files(&self) -> Vec<Vec<u8>> {
+        let entries = fs::read_dir(self.directory.path().join("quarantine")).unwrap();
+        entries
+            .map(|entry| fs::read(entry.unwrap().path()).unwrap())
+            .collect()
+    }
+}
+
+fn overwrite(path: &Path, position: u64, bytes: &[u8]) {
+    let file = fs::OpenOptions::new().write(true).open(path).unwrap();
+    file.write_all_at(bytes, position).unwrap();
+}
+
+fn flip_bit(path: &Path, position: u64) {
+    let byte = fs::read(path).unwrap()[position as usize];
+    overwrite(path, position, &[byte ^ (1 << (position % 8))]);
+}
+
+fn copy_for(plan: &RepairPlan, other: &MessageStore) -> LogCopy {
+    let read = |range: &Range<u64>| {
+        let mut bytes = Vec::new();
+        let len = (range.end - range.start) as usize;
+        other.read_range(range.start, len, &mut bytes).unwrap();
+        bytes
+    };
+    LogCopy {
+        wanted: read(&plan.wanted),
+        anchor: read(&plan.anchor),
+        confirm_offset: other.confirm_offset(),
+    }
+}
+
+fn next_plan(store: &MessageStore) -> Option<RepairPlan> {
+    let ranges = store.corruption_report().awaiting_repair;
+    store.plan_repair(ranges.first()?.range.start).unwrap()
+}
+
+/// Repairs the first listed range from `other`.
+fn repair(store: &MessageStore, other: &MessageStore) -> RepairOutcome {
+    let plan = next_plan(store).unwrap();
+    store.repair(&plan, &copy_for(&plan, other)).unwrap()
+}
+
+/// Scrubs the whole log, and returns the ranges that await repair afterwards.
+fn scrub(store: &MessageStore) -> Vec<Range<u64>> {
+    let mut remaining = store.begin_scrub();
+    while !remaining.is_empty() {
+        store.scrub(&mut remaining, 5_000).unwrap();
+    }
+    let listed = store.corruption_report().awaiting_repair;
+    listed.into_iter().map(|listed| listed.range).collect()
+}
+
+/// Reads the queue like a consumer, which repeats a read that has failed.
+fn consume(store: &MessageStore) -> Vec<Vec<u8>> {
+    let mut received = Vec::new();
+    let mut offset = 0;
+    for _ in 0..MESSAGE_COUNT {
+        let (result, bytes, _) = get(store, &request("t", 0, offset, 32));
+        received.extend(records(&bytes).into_iter().map(|r| body(r).to_vec()));
+        offset = result.next_begin_offset;
+    }
+    assert_eq!(offset, i64::from(MESSAGE_COUNT));
+    received
+}
+
+#[test]
+fn a_flipped_bit_in_any_byte_of_a_record_is_withheld_and_repaired() {
+    for is_raft in [false, true] {
+        let member = Member::new(is_raft, 1_000);
+        let other_member = Member::new(is_raft, 1_000);
+        let store = member.start();
+        let other = other_member.start();
+        let file = member.first_log_file();
+        let intact_bytes = fs::read(&file).unwrap();
+        let victim = member.records[VICTIM].clone();
+        let location = (victim.start, (victim.end - victim.start) as u32);
+
+        // Of the body, only the first and the last bytes are tried.
+        let middle_of_body = victim.start + 90..victim.start + 335;
+        for position in victim.clone().filter(|at| !middle_of_body.contains(at)) {
+            flip_bit(&file, position);
+
+            let (result, bytes, _) = get(&store, &request("t", 0, VICTIM as i64 - 2, 32));
+            assert_eq!(result.next_begin_offset, VICTIM as i64, "byte {position}");
+            assert_eq!(records(&bytes).len(), 2);
+            assert!(store.record_at(victim.start).is_err());
+            assert!(store.record_at_known_position(victim.start).is_err());
+            assert!(store.read_records(&[location], &mut Vec::new()).is_err());
+            let cursor = &mut VerifyCursor::default();
+            let intact_end = store.verify(100..victim.end, cursor).unwrap();
+            assert_eq!(intact_end, victim.start);
+
+            assert_eq!(repair(&store, &other), RepairOutcome::Repaired);
+            assert!(fs::read(&file).unwrap() == intact_bytes, "byte {position}");
+            assert!(store.corruption_report().awaiting_repair.is_empty());
+        }
+        assert_eq!(consume(&store), all_bodies());
+    }
+}
+
+#[test]
+fn a_consumer_gets_an_error_and_keeps_its_offset_while_a_record_awaits_repair() {
+    let member = Member::new(false, 1_000);
+    let store = member.start();
+    flip_bit(&member.first_log_file(), member.records[VICTIM].start + 100);
+
+    let (result, bytes, _) = get(&store, &request("t", 0, VICTIM as i64, 32));
+    assert_eq!(result.status, GetMessageStatus::ServiceNotAvailable);
+    assert_eq!(result.next_begin_offset, VICTIM as i64);
+    assert!(bytes.is_empty());
+}
+
+#[test]
+fn the_scrubber_finds_any_zeroed_block_and_two_partial_copies_repair_it() {
+    const BLOCK: usize = 2048;
+
+    for is_raft in [false, true] {
+        let members = [(); 3].map(|()| Member::new(is_raft, 1_000));
+        let [store, first, second] = members.each_ref().map(Member::start);
+        let files = members.each_ref().map(Member::first_log_file);
+        let intact_bytes = fs::read(&files[0]).unwrap();
+        assert_eq!(scrub(&store), []);
+
+        for start in (0..intact_bytes.len()).step_by(BLOCK) {
+            // Each of the other members lacks another record of the block.
+            let position = start as u64;
+            overwrite(&files[0], position, &[0; BLOCK]);
+            flip_bit(&files[1], position + 100);
+            flip_bit(&files[2], position + 1_200);
+
+            assert_eq!(scrub(&store).len(), 1, "block at {start}");
+            assert_eq!(repair(&store, &first), RepairOutcome::Repaired);
+            assert_eq!(repair(&store, &first), RepairOutcome::NoIntactCopy);
+            assert_eq!(repair(&store, &second), RepairOutcome::Repaired);
+            assert!(fs::read(&files[0]).unwrap() == intact_bytes, "{start}");
+
+            overwrite(&files[1], 0, &intact_bytes);
+            overwrite(&files[2], 0, &intact_bytes);
+        }
+        assert_eq!(scrub(&store), []);
+    }
+}
+
+#[test]
+fn a_record_of_another_history_is_not_a_copy() {
+    let member = Member::new(false, 1_000);
+    let other_member = Member::new(false, 2_000);
+    let other = other_member.start();
+    let store = member.start();
+    assert_eq!(member.records, other_member.records);
+
+    let victim = &member.records[VICTIM];
+    overwrite(&member.first_log_file(), victim.start, &[0; 100]);
+    assert_eq!(scrub(&store), std::slice::from_ref(victim));
+    assert_eq!(repair(&store, &other), RepairOutcome::NoIntactCopy);
+
+    // Without the records that follow, only a confirmed record is accepted.
+    let plan = next_plan(&store).unwrap();
+    let unconfirmed_copy = LogCopy {
+        anchor: Vec::new(),
+        confirm_offset: victim.start,
+        ..copy_for(&plan, &other)
+    };
+    let outcome = store.repair(&plan, &unconfirmed_copy).unwrap();
+    assert_eq!(outcome, RepairOutcome::Undecided);
+}
+
+#[test]
+fn without_an_intact_copy_only_the_corrupted_record_is_lost() {
+    // The bytes are in the size, the position, the body and the properties.
+    for (is_raft, byte) in [false, true]
+        .into_iter()
+        .flat_map(|r| [3, 35, 100, 345].map(|b| (r, b)))
+    {
+        let member = Member::new(is_raft, 1_000);
+        let store = member.start();
+        let victim = member.records[VICTIM].clone();
+        flip_bit(&member.first_log_file(), victim.start + byte);
+        let file_bytes = fs::read(member.first_log_file()).unwrap();
+
+        assert_eq!(scrub(&store), std::slice::from_ref(&victim));
+        store.give_up(&next_plan(&store).unwrap()).unwrap();
+        let corrupted_bytes = &file_bytes[victim.start as usize..victim.end as usize];
+        assert_eq!(member.quarantined_files(), [corrupted_bytes]);
+        let loss = store.corruption_report().latest_loss.unwrap();
+        assert_eq!(
+            loss.contains("offset 20 in queue 0 of the topic t"),
+            byte == 100
+        );
+
+        let mut expected = all_bodies();
+        expected.remove(VICTIM);
+        assert_eq!(consume(&store), expected);
+        assert_eq!(scrub(&store), []);
+
+        // A new member copies the log past the lost record.
+        let directory = tempfile::tempdir().unwrap();
+        let replica = if is_raft {
+            let replica = open(framed(directory.path()));
+            crate::frames::copy(&store, &replica);
+            commit_all(&replica);
+            replica
+        } else {
+            let replica = open(small(directory.path()));
+            while replica.written_offset() < store.written_offset() {
+                let position = replica.written_offset();
+                let mut bytes = Vec::new();
+                store.read_range(position, 5_000, &mut bytes).unwrap();
+                replica.append_raw(position, &bytes).unwrap();
+                replica.drive_blocking();
+            }
+            replica
+        };
+        assert_eq!(consume(&replica), expected);
+    }
+}
+
+#[test]
+fn a_rebuild_from_the_log_keeps_the_records_after_a_corrupted_one() {
+    // The last file is the one whose end recovery has to find.
+    const LATE_VICTIM: usize = 96;
+
+    for byte in [3, 35, 100, 345] {
+        let member = Member::new(false, 1_000);
+        let other_member = Member::new(false, 1_000);
+        let position = member.records[LATE_VICTIM].start + byte;
+        let file_start = position - position % member.config.segment_size;
+        let file = member
+            .first_log_file()
+            .with_file_name(format!("{file_start:020}"));
+        assert!(member.records.last().unwrap().end < file_start + member.config.segment_size);
+        flip_bit(&file, position - file_start);
+        member.delete_derived_files();
+
+        let store = member.start();
+        let (result, ..) = get(&store, &request("t", 0, LATE_VICTIM as i64 - 1, 32));
+        assert_eq!(result.next_begin_offset, LATE_VICTIM as i64);
+        assert_eq!(
+            repair(&store, &other_member.start()),
+            RepairOutcome::Repaired
+        );
+        assert_eq!(consume(&store), all_bodies());
+    }
+}
+
+#[test]
+fn recovery_saves_the_bytes_that_it_removes() {
+    let member = Member::new(false, 1_000);
+    let end = member.records.last().unwrap().end;
+    let file_start = end - end % member.config.segment_size;
+    let file = member
+        .first_log_file()
+        .with_file_name(format!("{file_start:020}"));
+
+    // Only the newest copies are kept.
+    for round in 1..=20 {
+        overwrite(&file, end - file_start, &[round; 30]);
+        member.start().shutdown();
+    }
+    let mut copies = member.quarantined_files();
+    copies.sort();
+    assert_eq!(
+        copies,
+        Vec::from_iter((5..=20).map(|round| vec![round; 30]))
+    );
+}
+
+#[test]
+fn corrupted_queue_entries_are_rebuilt_from_the_log() {
+    const UNIT_BYTES: u64 = 20;
+    /// The position and the size. A wrong tag hash cannot be noticed by a read.
+    const CHECKED_BYTES: u64 = 12;
+
+    let member = Member::new(false, 1_000);
+    let store = member.start();
+    assert_eq!(consume(&store), all_bodies());
+    let file = member.first_queue_file();
+    let intact_bytes = fs::read(&file).unwrap();
+    let check = |case: &str| {
+        assert_eq!(consume(&store), all_bodies(), "{case}");
+        assert!(fs::read(&file).unwrap() == intact_bytes, "{case}");
+    };
+
+    let unit_start = VICTIM as u64 * UNIT_BYTES;
+    for position in unit_start..unit_start + CHECKED_BYTES {
+        flip_bit(&file, position);
+        check(&format!("a bit in byte {position}"));
+    }
+    for start in (0..intact_bytes.len() as u64 - 128).step_by(67) {
+        overwrite(&file, start, &[0; 128]);
+        check(&format!("zeros from byte {start}"));
+    }
+
+    // The unit points to the intact record of another offset.
+    overwrite(&file, unit_start, &intact_bytes[..UNIT_BYTES as usize]);
+    check("a misdirected write");
+
+    let report = store.corruption_report();
+    assert!(report.rebuilt_queue_entry_count > 0);
+    assert_eq!((report.awaiting_repair.len(), report.lost_count), (0, 0));
+}
+
+#[test]
+fn a_body_that_imitates_a_record_is_not_taken_for_corruption() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = open(small(directory.path()));
+    let first = put(&store, "t", 0, b"first");
+
+    // Apache's records have no header checksum, so only the position has to be adjusted.
+    let mut imitation = store.record_at(first.phy_offset).unwrap().unwrap().to_vec();
+    let imitation_start = first.end_phy_offset + 88;
+    imitation[28..36].copy_from_slice(&imitation_start.to_be_bytes());
+    imitation.extend_from_slice(b"no record starts here");
+    put(&store, "t", 0, &imitation);
+    let end = put(&store, "t", 0, b"last").end_phy_offset;
+    store.shutdown();
+    drop(store);
+
+    let store = open(small(directory.path()));
+    for start in first.end_phy_offset..end {
+        let cursor = &mut VerifyCursor::default();
+        assert_eq!(store.verify(start..end, cursor).unwrap(), end);
+    }
+    assert_eq!(store.corruption_report(), Default::default());
+}
