@@ -11,6 +11,7 @@ use config::broker::BrokerRole;
 use protocol::body::DLedgerMember;
 use protocol::controller::ReplicaFailoverStatus;
 use protocol::health::{BrokerHealthReport, ExhaustedQuota, ReplicaCounts};
+use store::CorruptedRange;
 
 use crate::context::BrokerContext;
 use crate::replication::ha;
@@ -23,11 +24,15 @@ const MAX_EXHAUSTED_QUOTAS: usize = 16;
 /// A slave that has missed more heartbeats than this counts as unresponsive, even if its connection
 /// is still open.
 const MAX_MISSED_HEARTBEATS: i64 = 2;
+/// How long a corrupted range may await repair before the health report names its file. A repair
+/// normally takes milliseconds.
+const REPAIR_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Collects the current facts about this broker's health.
 pub(crate) fn report(context: &BrokerContext) -> BrokerHealthReport {
     let broker = &context.state;
     let failover_status = ha::member_status(broker);
+    let corruption = broker.store.corruption_report();
     let (known_name_servers, registered_name_servers) = {
         let registration = broker.node.registrar.state();
         (
@@ -49,6 +54,8 @@ pub(crate) fn report(context: &BrokerContext) -> BrokerHealthReport {
             .writable()
             .err()
             .map(|reason| reason.to_string()),
+        file_awaiting_repair: file_awaiting_repair(&corruption.awaiting_repair),
+        latest_loss: corruption.latest_loss,
         recent_send_failures: broker.node.metrics.failed_sends.recent(RECENT),
         exhausted_quotas: exhausted_quotas(broker),
         known_name_servers,
@@ -176,4 +183,36 @@ fn exhausted_quotas(broker: &BrokerState) -> Vec<ExhaustedQuota> {
     }
     exhausted.truncate(MAX_EXHAUSTED_QUOTAS);
     exhausted
+}
+
+/// Returns the file of the first range that has awaited repair for longer than
+/// [`REPAIR_GRACE_PERIOD`].
+fn file_awaiting_repair(ranges: &[CorruptedRange]) -> Option<String> {
+    ranges
+        .iter()
+        .find(|range| range.age > REPAIR_GRACE_PERIOD)
+        .map(|range| range.path.display().to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn corrupted_range(path: &str, age: Duration) -> CorruptedRange {
+        CorruptedRange {
+            range: 0..100,
+            path: path.into(),
+            age,
+        }
+    }
+
+    #[test]
+    fn a_corrupted_file_is_reported_only_after_the_grace_period() {
+        let ranges = [
+            corrupted_range("recent", Duration::from_millis(20)),
+            corrupted_range("overdue", Duration::from_secs(6)),
+        ];
+        assert_eq!(file_awaiting_repair(&ranges[..1]), None);
+        assert_eq!(file_awaiting_repair(&ranges).as_deref(), Some("overdue"));
+    }
 }

@@ -95,6 +95,39 @@ tests:
         description: Its disk is full or failed. Sends to this broker fail.
         runbook: docs/monitoring.md#rocketmqrefusesmessages
 
+- name: a corrupted range that awaits repair, and one that is repaired quickly
+  interval: 1m
+  input_series:
+  - {series: 'rocketmq_store_ranges_awaiting_repair{pod="demo-broker-0-0"}', values: '0 1 1 1 0'}
+  - {series: 'rocketmq_store_ranges_awaiting_repair{pod="demo-broker-1-0"}', values: '0 0 1 0 0'}
+  alert_rule_test:
+  - {eval_time: 1m, alertname: RocketMQCommitLogCorrupted}
+  - eval_time: 2m
+    alertname: RocketMQCommitLogCorrupted
+    exp_alerts:
+    - exp_labels: {severity: critical, pod: demo-broker-0-0}
+      exp_annotations:
+        summary: demo-broker-0-0 is waiting to repair its commit log
+        description: Consumers of the corrupted messages wait. A member that may have an intact copy is probably unreachable.
+        runbook: docs/monitoring.md#rocketmqcommitlogcorrupted
+  - {eval_time: 4m, alertname: RocketMQCommitLogCorrupted}
+
+- name: a loss before the first scrape is reported until the broker restarts
+  interval: 1m
+  input_series:
+  - {series: 'rocketmq_store_lost_ranges_total{pod="demo-broker-0-0"}', values: '1x60 0'}
+  - {series: 'rocketmq_store_lost_ranges_total{pod="demo-broker-1-0"}', values: '0x61'}
+  alert_rule_test:
+  - eval_time: 60m
+    alertname: RocketMQMessagesLost
+    exp_alerts:
+    - exp_labels: {severity: warning, pod: demo-broker-0-0}
+      exp_annotations:
+        summary: demo-broker-0-0 has given up corrupted messages
+        description: No intact copy was available, so consumers skip these messages. This alert lasts until the broker restarts.
+        runbook: docs/monitoring.md#rocketmqmessageslost
+  - {eval_time: 61m, alertname: RocketMQMessagesLost}
+
 - name: a broker that one of two name servers does not know
   interval: 1m
   input_series:

@@ -33,6 +33,7 @@ pub(super) fn text(context: &BrokerContext) -> String {
     add_status(&mut page, broker);
     add_security(&mut page, broker);
     add_store(&mut page, broker);
+    add_corruption(&mut page, broker);
     add_replicas(&mut page, context);
     match context.dledger.get() {
         Some(group) => group.write_metrics(&mut page),
@@ -232,6 +233,38 @@ fn add_store(page: &mut MetricsPage, broker: &BrokerState) {
         "rocketmq_store_poisoned",
         "1 after a write or fdatasync has failed, until the broker is restarted",
         broker.store.poisoned().is_some(),
+    );
+}
+
+/// Adds the corruption that the store has found since the broker started, and the progress of the
+/// scrubber.
+fn add_corruption(page: &mut MetricsPage, broker: &BrokerState) {
+    let report = broker.store.corruption_report();
+    page.gauge(
+        "rocketmq_store_ranges_awaiting_repair",
+        "corrupted ranges of the log that are neither repaired nor given up yet",
+        report.awaiting_repair.len(),
+    );
+    page.counter(
+        "rocketmq_store_repaired_ranges",
+        "corrupted ranges of the log that were restored from an intact copy",
+        report.repaired_count,
+    );
+    page.counter(
+        "rocketmq_store_lost_ranges",
+        "corrupted ranges of the log that were given up because no intact copy was available",
+        report.lost_count,
+    );
+
+    page.counter(
+        "rocketmq_store_rebuilt_queue_entries",
+        "corrupted consume queue entries that were rebuilt from the log",
+        report.rebuilt_queue_entry_count,
+    );
+    page.counter(
+        "rocketmq_store_scrubbed_bytes",
+        "bytes of the log that were verified in the background",
+        report.scrubbed_bytes,
     );
 }
 

@@ -89,6 +89,13 @@ pub struct BrokerHealthReport {
     pub election_problem: Option<String>,
     /// Why the store accepts no messages.
     pub not_writable_reason: Option<String>,
+    /// The first commit log file with a corrupted range that has awaited repair for more than a few
+    /// seconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub file_awaiting_repair: Option<String>,
+    /// A description of the latest corrupted range that the broker has given up since it started.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub latest_loss: Option<String>,
     /// The statuses with which send requests have failed in the last half minute. Each status maps
     /// to the number of such failures since the broker started. Client errors are omitted.
     pub recent_send_failures: BTreeMap<String, u64>,

@@ -216,10 +216,12 @@ fn assess_group(group: &BrokerGroupObservation, all_name_servers_respond: bool) 
         }
     }
 
-    // Report failed sends only if no other finding explains them.
-    let are_failures_explained = findings.iter().any(|finding| {
-        finding.description.severity == Severity::Critical
-            || finding.reason == Reason::QuotaExhausted
+    // Report failed sends only if no other finding explains them. A corrupted log is critical for
+    // consumers, but the broker still accepts messages.
+    let are_failures_explained = findings.iter().any(|finding| match finding.reason {
+        Reason::QuotaExhausted => true,
+        Reason::CommitLogCorrupted => false,
+        _ => finding.description.severity == Severity::Critical,
     });
     let failure_statuses: BTreeSet<_> = reports()
         .flat_map(|report| report.recent_send_failures.keys().cloned())
@@ -314,6 +316,13 @@ fn assess_broker(
                 add_finding(Reason::StoreNotWritable, &[why]);
             } else if let Some(ratio) = state.disk_ratio.filter(|r| *r > NEARLY_FULL_DISK_RATIO) {
                 add_finding(Reason::DiskNearlyFull, &[&(ratio * 100.0).round()]);
+            }
+
+            if let Some(file) = report.and_then(|report| report.file_awaiting_repair.as_ref()) {
+                add_finding(Reason::CommitLogCorrupted, &[file]);
+            }
+            if let Some(loss) = report.and_then(|report| report.latest_loss.as_ref()) {
+                add_finding(Reason::MessagesLost, &[loss]);
             }
 
             // Report a broker that is not registered with all its name servers. Skip this if a name

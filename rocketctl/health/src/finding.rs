@@ -95,6 +95,10 @@ reasons! {
         "The broker {} of {} stores no messages: {}.",
         "Sending to this broker fails. If it is a slave, it stops replicating.",
         "Enlarge the volume or shorten the retention. After a disk error, repair the disk and restart the broker.";
+    CommitLogCorrupted: Critical, Some("RocketMQCommitLogCorrupted"),
+        "The broker {} of {} is waiting to repair the corrupted file {}.",
+        "Consumers of the corrupted messages wait, and so does a slave that has yet to replicate them.",
+        "Bring back the unreachable members of the group, which may have an intact copy. To give the messages up instead, set maxRepairWaitSeconds=0 on this broker.";
     NameServerDown: Warning, Some("RocketMQDown"),
         "The name server {} does not respond.",
         "Clients use the other name servers, some of them after a timeout.",
@@ -119,6 +123,10 @@ reasons! {
         "The disk of the broker {} of {} is {} % full.",
         "By default, the broker deletes unexpired messages at 85 %, and rejects new messages at 90 %.",
         "Enlarge the volume or shorten the retention.";
+    MessagesLost: Warning, Some("RocketMQMessagesLost"),
+        "The broker {} of {} has given up corrupted messages: {}.",
+        "Consumers skip these messages. The store's quarantine directory keeps the corrupted bytes.",
+        "Check the disk, and send the messages again if you can. The broker's log lists every loss. This warning lasts until the broker restarts.";
     SendsFailing: Warning, Some("RocketMQSendsFail"),
         "{} has answered sends with {} in the last half minute.",
         "Producers have retried these messages, or have reported errors.",

@@ -75,6 +75,22 @@ groups:
       summary: "The disk of {{ $labels.cluster }}/{{ $labels.node_id }} is {{ $value | humanizePercentage }} full"
       description: "At 85 %, the broker deletes messages before their time is over. At 90 %, it refuses new ones."
       runbook: docs/monitoring.md#rocketmqdisknearlyfull
+  - alert: RocketMQCommitLogCorrupted
+    expr: rocketmq_store_ranges_awaiting_repair > 0
+    for: 1m
+    labels: {severity: critical}
+    annotations:
+      summary: "{{ or $labels.pod $labels.instance }} is waiting to repair its commit log"
+      description: "Consumers of the corrupted messages wait. A member that may have an intact copy is probably unreachable."
+      runbook: docs/monitoring.md#rocketmqcommitlogcorrupted
+  - alert: RocketMQMessagesLost
+    # increase() would miss a loss that happens before the first scrape.
+    expr: rocketmq_store_lost_ranges_total > 0
+    labels: {severity: warning}
+    annotations:
+      summary: "{{ or $labels.pod $labels.instance }} has given up corrupted messages"
+      description: "No intact copy was available, so consumers skip these messages. This alert lasts until the broker restarts."
+      runbook: docs/monitoring.md#rocketmqmessageslost
   - alert: RocketMQNotRegistered
     expr: rocketmq_broker_registered_name_servers < rocketmq_broker_known_name_servers
     for: 5m

@@ -189,6 +189,23 @@ const CASES: &[Case] = &[
         ],
     ),
     (
+        |c| first(c).latest_loss = Some("250 bytes in /log/0 are lost".into()),
+        (2, 2),
+        &["The broker m of a has given up corrupted messages: 250 bytes in /log/0 are lost."],
+    ),
+    // A corrupted log does not hide failed sends.
+    (
+        |c| {
+            first(c).file_awaiting_repair = Some("/log/0".into());
+            fail_sends(c);
+        },
+        (2, 2),
+        &[
+            "The broker m of a is waiting to repair the corrupted file /log/0.",
+            "a has answered sends with SYSTEM_BUSY in the last half minute.",
+        ],
+    ),
+    (
         fail_sends,
         (2, 2),
         &["a has answered sends with SYSTEM_BUSY in the last half minute."],
@@ -250,4 +267,14 @@ fn a_cluster_is_not_called_healthy_or_empty_while_responses_are_pending() {
     cluster.name_servers[0].missing_broker_groups = ProbeResult::Pending;
     let health = assess(&cluster);
     assert_eq!((health.is_complete, health.severity), (false, None));
+}
+
+#[test]
+fn a_past_loss_is_a_warning_and_a_pending_repair_is_critical() {
+    let mut cluster = healthy();
+    first(&mut cluster).latest_loss = Some("250 bytes in /log/0 are lost".into());
+    assert_eq!(assess(&cluster).severity, Some(Severity::Warning));
+
+    first(&mut cluster).file_awaiting_repair = Some("/log/0".into());
+    assert_eq!(assess(&cluster).severity, Some(Severity::Critical));
 }
