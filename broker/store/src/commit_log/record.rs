@@ -305,11 +305,10 @@ pub(crate) fn is_filler(bytes: &[u8]) -> bool {
     CommitLogRecordLayout::of(bytes).is_some_and(|layout| layout.topic.is_empty())
 }
 
-/// Whether a valid record has this offset in this queue, which must not be a light queue.
+/// Whether a record names this queue in its header.
 #[inline]
-pub(crate) fn is_in_queue(bytes: &[u8], topic: &str, queue_id: i32, offset: i64) -> bool {
-    i64_at(bytes, QUEUE_OFFSET_AT) == Some(offset)
-        && i32_at(bytes, QUEUE_ID_AT) == Some(queue_id)
+pub(crate) fn is_in_queue(bytes: &[u8], topic: &str, queue_id: i32) -> bool {
+    i32_at(bytes, QUEUE_ID_AT) == Some(queue_id)
         && CommitLogRecordLayout::of(bytes)
             .is_some_and(|layout| bytes.get(layout.topic) == Some(topic.as_bytes()))
 }

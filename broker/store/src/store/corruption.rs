@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use crate::commit_log::corruption::{CorruptionListener, CorruptionReport, RangeState};
-use crate::commit_log::record::StoredRecord;
+use crate::commit_log::record::{self, StoredRecord};
 use crate::commit_log::verify::{LogVerifier, MAX_ITEM_BYTES, ReadAt};
 use crate::consume_queue::{ConsumeQueue, CqUnit};
 use crate::error::{ReadError, StoreError};
@@ -284,7 +284,7 @@ impl MessageStore {
             let correct = match (units_in_log.get(&offset), stored) {
                 (Some(unit), _) => *unit,
                 (None, Some(unit)) if self.may_be_correct(unit, before.is_none()) => unit,
-                (None, Some(unit)) if self.is_correct_unit(queue, offset, unit)? => unit,
+                (None, Some(unit)) if self.points_into_queue(queue, unit)? => unit,
                 (None, _) => CqUnit::FILLER,
             };
             if stored != Some(correct) {
@@ -327,6 +327,23 @@ impl MessageStore {
             && !unit.is_filler()
             && self.log.has_file_for(unit.phy_offset as u64)
             && self.queues.points_at_its_record(queue, offset, unit)?)
+    }
+
+    /// Whether a unit points to a record of its queue, whatever the offset of that record is.
+    fn points_into_queue(&self, queue: &ConsumeQueue, unit: CqUnit) -> io::Result<bool> {
+        if !unit.is_written() || unit.is_filler() {
+            return Ok(false);
+        }
+
+        // A slave adds a unit just before its record becomes verifiable, so read past that end.
+        let read_at: ReadAt<'_> = &|position, buffer| self.log.read(position, buffer);
+        let mut verifier =
+            LogVerifier::new(read_at, self.log.segment_size(), self.written_offset());
+        let bytes = verifier.unverified_record(unit.phy_offset as u64)?;
+        Ok(bytes.is_some_and(|bytes| {
+            bytes.len() == unit.size as usize
+                && record::is_in_queue(bytes, queue.topic(), queue.queue_id())
+        }))
     }
 
     /// Whether the record before `offset` is still in the log. If so, the record at `offset` cannot

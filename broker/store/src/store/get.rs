@@ -247,9 +247,13 @@ impl MessageStore {
         };
 
         // Here, `Cold` means that the first record or its unit is corrupted. A unit has been rebuilt
-        // by now, and a record is usually repaired within moments.
+        // by now, and a record is usually repaired within moments. If the record is given up, its
+        // unit has to be rebuilt too, which takes one more read.
         let mut outcome = read();
-        if outcome == NonBlockingGetOutcome::Cold {
+        for _ in 0..2 {
+            if outcome != NonBlockingGetOutcome::Cold {
+                break;
+            }
             self.wait_for_new_repairs();
             outcome = read();
         }
@@ -844,7 +848,10 @@ impl<'a> QueueScan<'a> {
         ControlFlow::Continue(RecordCopy::Found(verdict))
     }
 
-    /// Whether `bytes` are intact, and are the record at the scan's current offset.
+    /// Whether `bytes` are an intact record of the scan's queue.
+    ///
+    /// The record's own offset may differ from that of its unit, because Apache's broker closes the
+    /// gaps in a queue when it rebuilds that queue.
     #[inline]
     fn is_expected_record(&self, bytes: &[u8], phy_offset: u64) -> bool {
         let queue = self.queue;
@@ -857,7 +864,7 @@ impl<'a> QueueScan<'a> {
         }
 
         // Without `enableLmq`, a light queue has ordinary files. Its offsets are in the properties.
-        record::is_in_queue(bytes, queue.topic(), queue.queue_id(), offset)
+        record::is_in_queue(bytes, queue.topic(), queue.queue_id())
             || StoredRecord::parse(bytes, false).is_some_and(|record| {
                 record.offset_in(queue.topic(), queue.queue_id()) == Some(offset)
             })

@@ -401,6 +401,36 @@ fn corrupted_queue_entries_are_rebuilt_from_the_log() {
 }
 
 #[test]
+fn entries_whose_offsets_apache_has_shifted_are_delivered_unchanged() {
+    let member = Member::new(false, 1_000);
+    let store = member.start();
+    assert_eq!(consume(&store), all_bodies());
+
+    // Remove the victim's entry, and move the next entries up. The queue's last entries stay.
+    let file = member.first_queue_file();
+    let entries = fs::read(&file).unwrap();
+    overwrite(&file, VICTIM as u64 * 20, &entries[(VICTIM + 1) * 20..]);
+
+    let (_, bytes, _) = get(&store, &request("t", 0, VICTIM as i64, 8));
+    let received = Vec::from_iter(records(&bytes).into_iter().map(body));
+    assert_eq!(received, all_bodies()[VICTIM + 1..][..8]);
+    assert_eq!(store.corruption_report(), Default::default());
+}
+
+#[test]
+fn a_read_of_a_record_that_was_given_up_returns_the_next_record() {
+    let member = Member::new(false, 1_000);
+    let store = member.start();
+    flip_bit(&member.first_log_file(), member.records[VICTIM].start + 100);
+    assert_eq!(scrub(&store).len(), 1);
+    store.give_up(&next_plan(&store).unwrap()).unwrap();
+
+    let (result, bytes, _) = get(&store, &request("t", 0, VICTIM as i64, 1));
+    assert_eq!(result.status, GetMessageStatus::Found);
+    assert_eq!(body(&bytes), all_bodies()[VICTIM + 1]);
+}
+
+#[test]
 fn a_body_that_imitates_a_record_is_not_taken_for_corruption() {
     let directory = tempfile::tempdir().unwrap();
     let store = open(small(directory.path()));
