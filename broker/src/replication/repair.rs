@@ -283,12 +283,14 @@ impl LogRepair {
         };
         let has_name_server_answered = registered.is_some();
 
-        // A master is not registered while it starts, but its slaves know it.
-        let role = broker.node.role.current();
-        let master_address = role.master.address.clone();
         let mut client_addresses: BTreeSet<String> =
             registered.unwrap_or_default().into_keys().collect();
-        client_addresses.extend(master_address.filter(|_| role.role == ReplicaRole::Slave));
+
+        // A master is not registered while it starts, but its slaves know it.
+        let role = broker.node.role.current();
+        if role.role == ReplicaRole::Slave {
+            client_addresses.extend(role.master.address.clone());
+        }
         client_addresses.extend(broker.replicas.slave_addresses());
         client_addresses.remove(&broker.node.address());
 

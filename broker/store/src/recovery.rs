@@ -120,11 +120,12 @@ fn known_min_end(
 }
 
 /// Returns the end of the records that this broker has written to the file that begins at `start`.
-/// Call this only if nothing was torn, as after a clean stop or a restore.
+/// Call this only if the log has no torn write, as after a clean stop or a restore.
 ///
 /// This broker leaves only zeros after the end of its log, so its records after invalid bytes still
-/// belong to the log. But Apache's broker may have truncated the log since, which leaves the
-/// removed records in place. Those are older than the records before them.
+/// belong to the log. But Apache's broker may have truncated the log since, and it leaves the
+/// removed records in place. A removed record is recognized by its store time, which is earlier
+/// than that of the record before it.
 fn end_of_own_records(log: &CommitLogSegments, start: u64) -> io::Result<u64> {
     let read_at: ReadAt<'_> = &|position, buffer| log.read(position, buffer);
     let file_end = start + log.segment_size();

@@ -408,15 +408,16 @@ impl StateLog {
         }
 
         // `recover_delivered_messages` needs these records, but cannot wait for their repair.
-        let intent = inner.unfinished_delivery_intent.as_ref();
-        intent
-            .filter(|_| inner.snapshot_phy_range.is_some())
-            .is_none_or(|intent| {
-                let read_delivered = || intent.delivered_sources(&self.store);
-                self.store
-                    .read_despite_descriptor_shortage(read_delivered)
-                    .is_ok()
-            })
+        if inner.snapshot_phy_range.is_some()
+            && let Some(intent) = &inner.unfinished_delivery_intent
+        {
+            let read_delivered = || intent.delivered_sources(&self.store);
+            return self
+                .store
+                .read_despite_descriptor_shortage(read_delivered)
+                .is_ok();
+        }
+        true
     }
 
     /// Makes the tables of offsets, metadata and locks collect their changes for the log.

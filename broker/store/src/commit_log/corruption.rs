@@ -44,7 +44,7 @@ pub struct CorruptionReport {
     pub scrubbed_bytes: u64,
 }
 
-/// What a reader must do about a corrupted range.
+/// The state of a corrupted range, which decides whether its readers wait or skip it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RangeState {
     /// Skip nothing, and read again later.

@@ -226,7 +226,7 @@ pub(crate) fn checksum_range(header_len: usize) -> Range<usize> {
     start..start + size_of::<u32>()
 }
 
-/// What the header checksum says about the bytes outside of a record's body.
+/// The result of checking a record's header, topic and properties against its header checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HeaderCheck {
     Intact,

@@ -167,7 +167,9 @@ fn next_after_corruption(
 
 /// Lists a corrupted range for repair, with one entry for each file.
 fn list_corruption(log: &CommitLogSegments, mut range: Range<u64>) {
-    while let Some(segment) = log.at(range.start).filter(|_| !range.is_empty()) {
+    while !range.is_empty()
+        && let Some(segment) = log.at(range.start)
+    {
         let end = range.end.min(segment.end());
         log.corrupted_ranges.add(range.start..end, &segment.path);
         range.start = end;

@@ -154,11 +154,10 @@ impl<'a> LogVerifier<'a> {
 
         // A body can contain bytes that look like an item, so skip the record if its size is known.
         // A search that began inside a body must not trust a size, because that may be imitated.
-        let trusts_size = !self.may_be_in_body;
-        let known_len = self
-            .unverified_record(position)?
-            .filter(|_| trusts_size)
-            .map_or(1, <[u8]>::len);
+        let known_len = match self.unverified_record(position)?.map(<[u8]>::len) {
+            Some(len) if !self.may_be_in_body => len,
+            _ => 1,
+        };
         let limit = self.limit(position);
         let next_item = self.find_item(position + known_len as u64..limit)?;
         Ok(Span {

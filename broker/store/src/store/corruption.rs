@@ -121,7 +121,10 @@ impl MessageStore {
         // The bytes may have been invalid only because they were truncated or deleted meanwhile.
         let is_in_log = self.log.truncation_count() == truncation_count
             && span.range.end <= self.verifiable_end();
-        let Some(segment) = self.log.at(position).filter(|_| is_in_log) else {
+        if !is_in_log {
+            return Ok(None);
+        }
+        let Some(segment) = self.log.at(position) else {
             return Ok(None);
         };
         self.log
@@ -164,14 +167,18 @@ impl MessageStore {
             return Ok(range.end);
         }
 
-        // Continue at the cursor if it is close. Otherwise hope that a record starts at the range.
+        // Continue at the cursor if it is valid and close. Otherwise begin at the start of the range,
+        // which is usually the start of a record.
         let truncation_count = self.log.truncation_count();
-        let nearby_positions = range.start.saturating_sub(MAX_ITEM_BYTES);
-        let start = cursor
-            .boundary
-            .filter(|_| cursor.truncation_count == truncation_count)
-            .filter(|boundary| *boundary >= nearby_positions.max(self.log.min_offset()))
-            .unwrap_or(range.start);
+        let is_cursor_valid = cursor.truncation_count == truncation_count;
+        let earliest_start = range
+            .start
+            .saturating_sub(MAX_ITEM_BYTES)
+            .max(self.log.min_offset());
+        let start = match cursor.boundary {
+            Some(boundary) if is_cursor_valid && boundary >= earliest_start => boundary,
+            _ => range.start,
+        };
 
         let (boundary, is_corrupted) = self
             .with_verifier(|verifier, end| self.skip_intact(verifier, start..range.end.min(end)))
@@ -189,7 +196,7 @@ impl MessageStore {
 
     /// Follows the intact records that overlap `range`. Returns the position at which it stopped,
     /// and whether a corrupted range starts there.
-    pub(super) fn skip_intact(
+    fn skip_intact(
         &self,
         verifier: &mut LogVerifier<'_>,
         range: Range<u64>,
@@ -201,10 +208,11 @@ impl MessageStore {
                 continue;
             }
 
-            // The position may only lie inside an intact record.
             if let Some(listed) = self.log.corrupted_ranges.around(position) {
                 return Ok((listed.start, true));
             }
+
+            // No record starts at the position, but it may be in the middle of an intact record.
             let span = verifier.span_around(position)?;
             if !span.is_intact
                 && let Some(corrupted) = self.find_corruption(position)?

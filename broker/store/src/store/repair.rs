@@ -407,9 +407,12 @@ impl MessageStore {
             .map_err(self.read_error())?;
         let is_current =
             intact_item.is_none() && self.log.truncation_count() == plan.truncation_count;
-        let Some(segment) = self.log.at(plan.corrupted.start).filter(|_| is_current) else {
-            let reason = "the log has changed during its repair";
-            return Err(StoreError::Invalid(reason.to_owned()));
+        let segment = match self.log.at(plan.corrupted.start) {
+            Some(segment) if is_current => segment,
+            _ => {
+                let reason = "the log has changed during its repair";
+                return Err(StoreError::Invalid(reason.to_owned()));
+            }
         };
 
         let is_segment_full = segment.end() <= self.written_offset();

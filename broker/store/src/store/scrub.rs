@@ -46,23 +46,27 @@ impl MessageStore {
         remaining.start = remaining.start.max(self.log.min_offset());
         remaining.end = remaining.end.min(log_end);
         let start = remaining.start;
-        let Some(segment) = self.log.at(start).filter(|_| start < remaining.end) else {
-            remaining.start = remaining.end;
-            return Ok(());
+        let segment = match self.log.at(start) {
+            Some(segment) if start < remaining.end => segment,
+            _ => {
+                remaining.start = remaining.end;
+                return Ok(());
+            }
         };
 
         let direct_file = self.disk.open(&segment.path, &direct_read_options()).ok();
         let read_at: ReadAt<'_> = &|position, buffer| {
-            let file_offset = position - segment.base_offset;
-            let direct_result = direct_file
-                .as_ref()
-                .filter(|_| !segment.is_missing)
-                .map(|file| read_direct(&*self.disk, file, file_offset, buffer));
-            match direct_result {
-                Some(Err(error)) if error.kind() != io::ErrorKind::InvalidInput => Err(error),
-                Some(Ok(read_len)) => Ok(read_len),
-                _ => self.log.read(position, buffer),
+            if !segment.is_missing
+                && let Some(file) = &direct_file
+            {
+                let file_offset = position - segment.base_offset;
+                match read_direct(&*self.disk, file, file_offset, buffer) {
+                    // The file system does not support this direct read.
+                    Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
+                    result => return result,
+                }
             }
+            self.log.read(position, buffer)
         };
         let mut verifier = LogVerifier::new(read_at, self.log.segment_size(), log_end);
 
