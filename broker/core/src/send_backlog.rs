@@ -17,7 +17,7 @@ use crate::fair_share::user_share;
 /// this limit, new messages are rejected with SYSTEM_BUSY.
 pub const MAX_UNCOMMITTED_BYTES: u64 = 128 * 1024 * 1024;
 
-/// A user's further messages wait while this many of its counted bytes are not committed. The log
+/// A user's further messages wait while this many of its counted bytes are not replicated. The log
 /// is replicated in order, so these bytes delay the messages of all other users.
 pub const PACING_BYTES: usize = 4 * 1024 * 1024;
 
@@ -112,10 +112,11 @@ impl BacklogShares {
 pub struct SendBacklogs {
     /// The requests that wait for their response. The limit is `maxInFlightBytes`.
     pub in_flight: BacklogShares,
-    /// The records that a dledger group has not committed yet, including those of oneway sends and
-    /// of transaction commits. The shares are parts of [`MAX_UNCOMMITTED_BYTES`], or of
-    /// `maxInFlightBytes` if that is lower.
-    pub uncommitted: BacklogShares,
+    /// The records that must be replicated before a new message can be acknowledged, including
+    /// those of oneway sends and of transaction commits. In a dledger group, the limit is
+    /// [`MAX_UNCOMMITTED_BYTES`], or `maxInFlightBytes` if that is lower. On a master with slaves,
+    /// it is `haMaxGapNotInSync`.
+    pub unreplicated: BacklogShares,
 }
 
 #[cfg(test)]

@@ -441,8 +441,14 @@ impl GrpcGateway {
         let topics = self.broker.metadata.topics.table();
         let topic = topic_of_first(messages).and_then(|name| topics.get(name));
         topic.is_some_and(|topic| !topic.cold_queue_ids(&self.broker.store).is_empty())
-            || must_wait_for_replication(&self.broker, principal)
+            || self.must_wait_for_replication(principal)
             || session.send_order_lock.try_lock().is_err()
+    }
+
+    #[inline]
+    fn must_wait_for_replication(&self, principal: &Principal) -> bool {
+        principal.user_name().is_some()
+            && must_wait_for_replication(&self.broker, &self.broker.node.config(), principal)
     }
 
     /// Loads the cold queues of the topic of `messages`, and waits for replication if the user has
@@ -464,7 +470,7 @@ impl GrpcGateway {
             cold_queues::load_topic(&self.broker, principal.user_name(), &topic).await;
         }
 
-        while must_wait_for_replication(&self.broker, principal) {
+        while self.must_wait_for_replication(principal) {
             if Instant::now() >= pacing_deadline {
                 return Err(busy());
             }

@@ -51,7 +51,8 @@ pub(super) fn send(
     request: &RemotingRequestView<'_>,
     out: &mut BytesMut,
 ) {
-    if must_wait_for_replication(broker, principal) {
+    let config = local.config.get_or_insert_with(|| broker.node.config());
+    if must_wait_for_replication(broker, config, principal) {
         let is_oneway = request.header.is_oneway();
         match local
             .pacing

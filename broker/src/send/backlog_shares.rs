@@ -9,7 +9,7 @@ use broker_core::ack::SendAckLevel;
 use broker_core::send_backlog::{
     BacklogShares, BacklogSize, MAX_UNCOMMITTED_BYTES, PACING_BYTES, SendRun,
 };
-use config::broker::BrokerConfig;
+use config::broker::{BrokerConfig, BrokerRole};
 use store::AppendResult;
 use tokio::time::Instant;
 
@@ -68,14 +68,49 @@ impl ConnectionPacing {
     }
 }
 
-/// Whether the next send request of `principal` must wait until a dledger group has committed more
-/// of that user's earlier messages. A request that would be refused anyway does not wait.
+/// Whether the next send request of `principal` must wait until more of that user's earlier
+/// messages are replicated. A request that would be refused anyway does not wait.
 #[inline]
-pub(crate) fn must_wait_for_replication(broker: &BrokerState, principal: &Principal) -> bool {
-    principal.user_name().is_some()
-        && broker.node.settings.dledger.is_some()
-        && BackloggedSend::of(broker, &broker.node.settings.raw_config, principal)
-            .is_some_and(|send| send.is_ahead_of_replication())
+pub(crate) fn must_wait_for_replication(
+    broker: &BrokerState,
+    config: &BrokerConfig,
+    principal: &Principal,
+) -> bool {
+    BackloggedSend::of(broker, config, principal).is_some_and(|send| send.is_ahead_of_replication())
+}
+
+/// Returns the part of the log that must be replicated before a new message can be acknowledged,
+/// and the level at which a record leaves that part. The part is empty if sends need no slave.
+#[inline]
+fn replication_backlog(broker: &BrokerState, config: &BrokerConfig) -> (BacklogSize, SendAckLevel) {
+    let end = broker.store.appended_offset();
+    if broker.node.settings.dledger.is_some() {
+        let backlog = BacklogSize {
+            bytes: end.saturating_sub(broker.store.confirm_offset()) as usize,
+            limit: MAX_UNCOMMITTED_BYTES.min(config.max_in_flight_bytes as u64) as usize,
+        };
+        return (backlog, SendAckLevel::Confirmed);
+    }
+
+    let replicas = &broker.replicas;
+    let replicated_end = if config.enable_controller_mode {
+        // A new master has no replicated position yet, but its slaves have the confirmed records.
+        replicas
+            .replicated_position()
+            .max(broker.store.confirm_offset())
+    } else if config.broker_role == BrokerRole::SyncMaster
+        && replicas.has_slaves_to_wait_for(config, end)
+    {
+        replicas.replicated_position()
+    } else {
+        end
+    };
+
+    let backlog = BacklogSize {
+        bytes: end.saturating_sub(replicated_end) as usize,
+        limit: usize::try_from(config.ha_max_gap_not_in_sync).unwrap_or(0),
+    };
+    (backlog, SendAckLevel::Replicated)
 }
 
 /// A user's send request or transaction commit at a time when a backlog is large enough to be
@@ -84,7 +119,9 @@ pub(crate) struct BackloggedSend<'a> {
     broker: &'a BrokerState,
     user: &'a Arc<str>,
     in_flight: BacklogSize,
-    uncommitted: BacklogSize,
+    unreplicated: BacklogSize,
+    /// The level at which a record no longer counts as `unreplicated`.
+    replicated_level: SendAckLevel,
 }
 
 impl<'a> BackloggedSend<'a> {
@@ -101,25 +138,15 @@ impl<'a> BackloggedSend<'a> {
             limit: config.max_in_flight_bytes as usize,
         };
 
-        let uncommitted_bytes = if broker.node.settings.dledger.is_some() {
-            let store = &broker.store;
-            store
-                .appended_offset()
-                .saturating_sub(store.confirm_offset())
-        } else {
-            0
-        };
-        let uncommitted = BacklogSize {
-            bytes: uncommitted_bytes as usize,
-            limit: in_flight.limit.min(MAX_UNCOMMITTED_BYTES as usize),
-        };
+        let (unreplicated, replicated_level) = replication_backlog(broker, config);
 
-        let is_counted = in_flight.is_counted() || uncommitted.is_counted();
+        let is_counted = in_flight.is_counted() || unreplicated.is_counted();
         (is_counted && !principal.is_administrator()).then_some(Self {
             broker,
             user,
             in_flight,
-            uncommitted,
+            unreplicated,
+            replicated_level,
         })
     }
 
@@ -130,16 +157,16 @@ impl<'a> BackloggedSend<'a> {
         self.has_room_in(in_flight_shares, self.in_flight) && self.has_room_for_records()
     }
 
-    /// Whether the user is within its share of the records that are not committed yet.
+    /// Whether the user is within its share of the records that are not replicated yet.
     #[cold]
     pub(crate) fn has_room_for_records(&self) -> bool {
-        self.has_room_in(&self.broker.send_backlogs.uncommitted, self.uncommitted)
+        self.has_room_in(&self.broker.send_backlogs.unreplicated, self.unreplicated)
     }
 
     #[cold]
     fn is_ahead_of_replication(&self) -> bool {
-        let shares = &self.broker.send_backlogs.uncommitted;
-        let user_bytes = shares.user_bytes(self.user, self.uncommitted, self.durable_offsets());
+        let shares = &self.broker.send_backlogs.unreplicated;
+        let user_bytes = shares.user_bytes(self.user, self.unreplicated, self.durable_offsets());
         user_bytes >= PACING_BYTES
             && self.broker.accepts_sends().is_ok()
             && self.broker.store.writable().is_ok()
@@ -184,14 +211,14 @@ impl<'a> BackloggedSend<'a> {
     /// Counts records of `bytes` bytes that were appended for the user, and end at `end_phy_offset`.
     #[cold]
     pub(crate) fn count_records(&self, end_phy_offset: u64, bytes: usize) {
-        if self.uncommitted.is_counted() {
+        if self.unreplicated.is_counted() {
             let records = SendRun {
-                level: SendAckLevel::Confirmed,
+                level: self.replicated_level,
                 end_phy_offset,
                 bytes,
             };
-            let shares = &self.broker.send_backlogs.uncommitted;
-            shares.add(self.user, self.uncommitted, records);
+            let shares = &self.broker.send_backlogs.unreplicated;
+            shares.add(self.user, self.unreplicated, records);
         }
     }
 }

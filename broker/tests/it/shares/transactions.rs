@@ -1,5 +1,6 @@
 //! The work that one user can cause with transactions and uncommitted messages is bounded.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use ::grpc::message::SystemProperties;
@@ -120,6 +121,53 @@ async fn a_user_who_is_ahead_of_replication_waits_and_loses_no_message() {
         store.max_offset("T", 0) == MESSAGE_COUNT + 2
     })
     .await;
+    rig.broker.shutdown().await;
+}
+
+#[apply(simulated_test!)]
+async fn a_user_who_is_ahead_of_a_synchronous_slave_waits_and_loses_no_message() {
+    const BODY_BYTES: usize = 500_000;
+    const MESSAGE_COUNT: i64 = 40;
+    let rig = SharedBroker::start().await;
+    let state = &rig.broker.state;
+    let store = &state.store;
+    let (_client, connection) = rig.connect("noisy", max_offset()).await.unwrap();
+
+    state.update_config(|config| {
+        config.broker_role = BrokerRole::SyncMaster;
+        config.max_in_flight_bytes = 256 << 20;
+    });
+    let slave = Arc::new(SlaveReplica::new(([127, 0, 0, 1], 1).into(), 0, 0));
+    state.replicas.add(Arc::clone(&slave));
+    let policy = InSyncReplicaPolicy::new(&state.node.config());
+    let catch_up = || {
+        let end = store.appended_offset();
+        slave.acked_offset.store(end, Ordering::Relaxed);
+        state.replicas.evaluate(end, &policy);
+    };
+    let unreplicated_bytes =
+        || (store.appended_offset() - state.replicas.replicated_position()) as usize;
+    catch_up();
+
+    for _ in 0..MESSAGE_COUNT {
+        connection.oneway(send_request("T", 0, 1, "", &vec![7; BODY_BYTES]));
+    }
+    eventually("a backlog", async || {
+        unreplicated_bytes() > 2 * PACING_BYTES
+    })
+    .await;
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    assert!(unreplicated_bytes() < 2 * (PACING_BYTES + BODY_BYTES));
+
+    let send = send_request("T", 0, 1, "", b"body");
+    assert!(rig.is_waiting(&rig.client("quiet"), send).await);
+
+    eventually("all are stored", async || {
+        catch_up();
+        store.max_offset("T", 0) == MESSAGE_COUNT + 1
+    })
+    .await;
+    state.pending_send_acks.time_out_waits_for_slaves();
     rig.broker.shutdown().await;
 }
 
