@@ -196,6 +196,7 @@ impl CommitLogRecordLayout {
     }
 
     /// Whether the record matches both of its checksums.
+    #[inline]
     fn is_intact(&self, bytes: &[u8]) -> bool {
         const BODY_CRC_AT: usize = 8;
 
@@ -287,11 +288,28 @@ pub(crate) fn clear_header_checksum(record: &mut [u8]) {
 /// [`StoredRecord::parse`] with its CRC check, but is faster.
 pub(crate) fn is_valid(bytes: &[u8], position: u64) -> bool {
     let is_text = |bytes: &[u8]| bytes.is_ascii() || std::str::from_utf8(bytes).is_ok();
-    peek(bytes) == PeekResult::Record { size: bytes.len() }
-        && i64_at(bytes, PHY_OFFSET_AT) == i64::try_from(position).ok()
-        && CommitLogRecordLayout::of(bytes).is_some_and(|layout| {
-            bytes.get(layout.topic.clone()).is_some_and(is_text) && layout.is_intact(bytes)
-        })
+    intact_topic(bytes, position).is_some_and(is_text)
+}
+
+/// Whether `bytes` are exactly one valid record for this position, and name this queue in their
+/// header.
+#[inline]
+pub(crate) fn is_valid_in_queue(bytes: &[u8], position: u64, topic: &str, queue_id: i32) -> bool {
+    i32_at(bytes, QUEUE_ID_AT) == Some(queue_id)
+        && intact_topic(bytes, position) == Some(topic.as_bytes())
+}
+
+/// Returns the topic if `bytes` are exactly one record for this position that matches its
+/// checksums.
+#[inline]
+fn intact_topic(bytes: &[u8], position: u64) -> Option<&[u8]> {
+    let is_at_position = i64_at(bytes, PHY_OFFSET_AT)? as u64 == position;
+    if !is_at_position || peek(bytes) != (PeekResult::Record { size: bytes.len() }) {
+        return None;
+    }
+
+    let layout = CommitLogRecordLayout::of(bytes)?;
+    layout.is_intact(bytes).then(|| &bytes[layout.topic])
 }
 
 /// Whether the lengths inside the record that `bytes` consist of add up to the length of `bytes`.

@@ -805,24 +805,7 @@ impl<'a> QueueScan<'a> {
         let unit = units[0];
         let phy_offset = unit.phy_offset as u64;
 
-        // Read ahead only as many records as the response has room for. A filter by properties
-        // reads far more records than it returns, so its read-ahead is not limited in this way.
-        let (max_count, max_bytes) = if self.filters_by_properties {
-            (u32::MAX, usize::MAX)
-        } else {
-            self.limits
-                .remaining(&self.result, phy_offset < self.on_disk_below)
-        };
-        let filter = &self.request.filter;
-        let read_ahead_end = || {
-            cold_read::coalesced_end(
-                units,
-                |unit| filter.matches_unit(unit),
-                max_count,
-                max_bytes,
-            )
-        };
-
+        let read_ahead_end = || self.read_ahead_end(units);
         let bytes = match buffer.record(&self.store.log, unit, read_ahead_end) {
             Ok(Some(bytes)) if self.is_expected_record(bytes, phy_offset) => bytes,
             Ok(_) => return self.examine_invalid_record(unit),
@@ -848,6 +831,21 @@ impl<'a> QueueScan<'a> {
         ControlFlow::Continue(RecordCopy::Found(verdict))
     }
 
+    /// Returns the log position up to which a read of the record of `units[0]` should continue.
+    fn read_ahead_end(&self, units: &[CqUnit]) -> u64 {
+        // Read ahead only as many records as the response has room for. A filter by properties
+        // reads far more records than it returns, so its read-ahead is not limited in this way.
+        let (max_count, max_bytes) = if self.filters_by_properties {
+            (u32::MAX, usize::MAX)
+        } else {
+            let is_on_disk = (units[0].phy_offset as u64) < self.on_disk_below;
+            self.limits.remaining(&self.result, is_on_disk)
+        };
+
+        let is_wanted = |unit: &CqUnit| self.request.filter.matches_unit(unit);
+        cold_read::coalesced_end(units, is_wanted, max_count, max_bytes)
+    }
+
     /// Whether `bytes` are an intact record of the scan's queue.
     ///
     /// The record's own offset may differ from that of its unit, because Apache's broker closes the
@@ -855,7 +853,11 @@ impl<'a> QueueScan<'a> {
     #[inline]
     fn is_expected_record(&self, bytes: &[u8], phy_offset: u64) -> bool {
         let queue = self.queue;
-        let offset = self.result.next_begin_offset;
+        if record::is_valid_in_queue(bytes, phy_offset, queue.topic(), queue.queue_id()) {
+            return true;
+        }
+
+        // A record of a light queue has another topic in its header.
         if !record::is_valid(bytes, phy_offset) {
             return false;
         }
@@ -864,10 +866,9 @@ impl<'a> QueueScan<'a> {
         }
 
         // Without `enableLmq`, a light queue has ordinary files. Its offsets are in the properties.
-        record::is_in_queue(bytes, queue.topic(), queue.queue_id())
-            || StoredRecord::parse(bytes, false).is_some_and(|record| {
-                record.offset_in(queue.topic(), queue.queue_id()) == Some(offset)
-            })
+        let offset = self.result.next_begin_offset;
+        StoredRecord::parse(bytes, false)
+            .is_some_and(|record| record.offset_in(queue.topic(), queue.queue_id()) == Some(offset))
     }
 
     /// Decides what to do if `unit` does not point to its record. The record is skipped only if it
