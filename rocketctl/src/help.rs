@@ -60,6 +60,7 @@ pub(crate) const EXAMPLES: &[&str] = &[
     "backup restore --from s3://backups/broker-a --to ~/restored",
     "console -n namesrv:9876 --allow-changes",
     "convert -f rocketmq.yaml > cluster.yaml",
+    "store verify --store ~/store",
     "store compare -c conf/broker.conf --other 0-52311:0c1f9a7e",
     "store inspect-dledger -c conf/broker.conf",
     "store convert-dledger -c conf/broker.conf --to ~/new --other n1=3:1207 --other n2=3:99",

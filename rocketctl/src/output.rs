@@ -211,6 +211,16 @@ pub(crate) fn or_dash(value: Option<impl ToString>) -> String {
     })
 }
 
+/// Formats a number of bytes in the largest binary unit that fits, such as `1.5 MiB`.
+pub(crate) fn size(bytes: u64) -> String {
+    match bytes {
+        0..1_024 => plural(bytes, "byte"),
+        1_024..1_048_576 => format!("{:.1} KiB", bytes as f64 / 1_024.0),
+        1_048_576..1_073_741_824 => format!("{:.1} MiB", bytes as f64 / 1_048_576.0),
+        _ => format!("{:.1} GiB", bytes as f64 / 1_073_741_824.0),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,6 +1,5 @@
-//! `rocketctl store`: tools for the stores of a stopped Java DLedger group. The command finds the
-//! member that has every acknowledged message, and converts that member's store. It can also
-//! compare the stores of a group (`docs/migration.md`).
+//! `rocketctl store`: tools for the stores of stopped brokers (`docs/migration.md`). They verify a
+//! store, compare the stores of a group, and convert the store of a Java DLedger member.
 
 mod compare;
 
@@ -15,6 +14,7 @@ use config::properties::Properties;
 use store::{Disk as _, JavaDLedgerPaths, JavaDLedgerStore, RealDisk};
 
 use self::compare::{CommitLogSummary, StoreLocationArgs};
+use crate::output::size;
 
 /// The default of `diskMaxUsedSpaceRatio`. A broker begins to delete files when its disk is fuller
 /// than this percentage.
@@ -24,10 +24,12 @@ const LOST: &str = "lost";
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum StoreCommand {
+    /// Check every record in the log of a stopped broker against its checksums
+    Verify(StoreLocationArgs),
     /// Print where the log of a stopped broker begins and ends, as MIN-MAX:CHECKSUM
     Inspect(StoreLocationArgs),
-    /// Check that a stopped broker has the same log as the other members, so that it may become
-    /// master
+    /// Check that a stopped broker has an intact copy of the other members' log, so that it may
+    /// become master
     Compare(CompareArgs),
     /// Print where the log of a stopped DLedger member ends, as MEMBER=TERM:INDEX
     InspectDledger(BrokerConfigArgs),
@@ -50,7 +52,7 @@ pub(crate) struct CompareArgs {
     /// The output of inspect for another member; repeat for each member
     #[arg(long = "other", value_name = "MIN-MAX:CHECKSUM", required = true)]
     others: Vec<CommitLogSummary>,
-    /// Continue even if another member has older log files that this store lacks
+    /// Continue even if this store has corrupted records, or lacks log files that another member has
     #[arg(long)]
     accept_loss: bool,
 }
@@ -194,12 +196,22 @@ fn dledger_paths(properties: &Properties, member_id: &str) -> JavaDLedgerPaths {
 
 pub(crate) fn run(command: &StoreCommand) -> Result<()> {
     match command {
+        StoreCommand::Verify(args) => {
+            let checked_bytes = verify(args)?;
+            say!("checked {}: all records are intact", size(checked_bytes));
+            Ok(())
+        }
         StoreCommand::Inspect(args) => {
             say!("{}", CommitLogSummary::of(args)?);
             Ok(())
         }
         StoreCommand::Compare(args) => {
             CommitLogSummary::of(&args.store)?.check_may_lead(&args.others, args.accept_loss)?;
+            if !args.accept_loss {
+                verify(&args.store).context(
+                    "this store must not become the master. Choose another member, or add --accept-loss",
+                )?;
+            }
             say!("The logs end with the same message, so this store may become the master.");
             Ok(())
         }
@@ -218,6 +230,22 @@ pub(crate) fn run(command: &StoreCommand) -> Result<()> {
         }
         StoreCommand::ConvertDledger(args) => convert(args),
     }
+}
+
+/// Checks the records of a stopped store, and returns their size in bytes. Fails with a list of the
+/// corrupted ranges if there are any.
+fn verify(store: &StoreLocationArgs) -> Result<u64> {
+    let log = store.open_log()?;
+    let (checked_range, corrupted) = log.verify()?;
+
+    let lines: Vec<String> = corrupted.iter().map(ToString::to_string).collect();
+    ensure!(
+        lines.is_empty(),
+        "the log in {} has corrupted records:\n{}",
+        log.dir().display(),
+        lines.join("\n")
+    );
+    Ok(checked_range.end - checked_range.start)
 }
 
 /// Converts the store of a stopped member of a Java DLedger group to this broker's format, and

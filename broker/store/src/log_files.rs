@@ -19,6 +19,7 @@ use crate::commit_log::frame::{
 use crate::commit_log::record;
 use crate::commit_log::record::STORE_TIMESTAMP_HEAD;
 use crate::commit_log::segment::{CommitLogSegments, common_size, file_name, numbered_files};
+use crate::commit_log::verify::{CorruptedRecords, ReadAt, verify_log};
 use crate::error::StoreError;
 use crate::fs::disk::{RealDisk, read_full_at, write_all_at};
 use crate::recovery::checkpoint::{CheckpointReadResult, CrashRecoveryCheckpoint};
@@ -131,33 +132,7 @@ impl ReadOnlyCommitLog {
     ///
     /// If the files of the log cannot be listed or read.
     pub fn extent(&self) -> Result<DurableCommitLogRange, StoreError> {
-        // List the files. Each file is named after its *base*, which is its start position in the
-        // log.
-        let mut bases_and_lengths = Vec::new();
-        for base in numbered_files(&RealDisk, &self.dir)
-            .map_err(|e| StoreError::io("list", &self.dir, e))?
-        {
-            let path = self.dir.join(file_name(base));
-            match fs::metadata(&path) {
-                Ok(metadata) => bases_and_lengths.push((base, metadata.len())),
-                // Retention has deleted the file since it was listed.
-                Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-                Err(e) => return Err(StoreError::io("look at", path, e)),
-            }
-        }
-
-        // The segment size is the most frequent length of the files.
-        let Some(segment_size) = common_size(&bases_and_lengths) else {
-            return Ok(DurableCommitLogRange::default());
-        };
-
-        // Ignore a file whose base is not a multiple of the segment size, because such a file does
-        // not belong to this log.
-        let bases: Vec<u64> = bases_and_lengths
-            .iter()
-            .map(|(base, _)| *base)
-            .filter(|base| base % segment_size == 0)
-            .collect();
+        let (segment_size, bases) = self.segments()?;
         let Some(&last_base) = bases.last() else {
             return Ok(DurableCommitLogRange::default());
         };
@@ -177,6 +152,73 @@ impl ReadOnlyCommitLog {
             segment_size,
             range: start..end,
         })
+    }
+
+    /// Returns the segment size, and the *base* of each file in ascending order. The base is the log
+    /// position at which a file starts. The size is 0 if there are no files.
+    fn segments(&self) -> Result<(u64, Vec<u64>), StoreError> {
+        let mut bases_and_lengths = Vec::new();
+        for base in numbered_files(&RealDisk, &self.dir)
+            .map_err(|e| StoreError::io("list", &self.dir, e))?
+        {
+            let path = self.dir.join(file_name(base));
+            match fs::metadata(&path) {
+                Ok(metadata) => bases_and_lengths.push((base, metadata.len())),
+                // Retention has deleted the file since it was listed.
+                Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+                Err(e) => return Err(StoreError::io("look at", path, e)),
+            }
+        }
+
+        // The segment size is the most frequent length of the files.
+        let Some(segment_size) = common_size(&bases_and_lengths) else {
+            return Ok((0, Vec::new()));
+        };
+
+        // Ignore a file whose base is not a multiple of the segment size, because such a file does
+        // not belong to this log.
+        let bases = bases_and_lengths
+            .iter()
+            .map(|(base, _)| *base)
+            .filter(|base| base % segment_size == 0)
+            .collect();
+        Ok((segment_size, bases))
+    }
+
+    /// Checks every record against its checksums. Returns the checked part of the log, and the
+    /// [corrupted ranges](verify_log) in it. A missing file between two others counts as corrupted.
+    /// The log must not be in use by a broker.
+    ///
+    /// The check ends where the log is known to be on disk. Apache's broker does not save that
+    /// position, so the check of its log ends at the [last record](Self::last_record).
+    ///
+    /// # Errors
+    ///
+    /// If the files of the log cannot be listed or read.
+    pub fn verify(&self) -> Result<(Range<u64>, Vec<CorruptedRecords>), StoreError> {
+        let (segment_size, bases) = self.segments()?;
+        let Some(&start) = bases.first() else {
+            return Ok(Default::default());
+        };
+        let end = match self.read_durable_end()? {
+            Some(end) => end,
+            None if self.is_dledger => self.durable_end()?,
+            None => self
+                .last_record()?
+                .map_or(start, |(position, bytes)| position + bytes.len() as u64),
+        };
+
+        let read_at: ReadAt<'_> = &|position, buffer| {
+            let file_offset = position % segment_size;
+            match File::open(self.dir.join(file_name(position - file_offset))) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
+                file => read_full_at(&file?, buffer, file_offset),
+            }
+        };
+        let range = start..end.max(start);
+        let corrupted = verify_log(read_at, segment_size, range.clone())
+            .map_err(|e| StoreError::io("read", &self.dir, e))?;
+        Ok((range, corrupted))
     }
 
     /// Returns the position up to which the log is final: certainly on disk and, in a dledger

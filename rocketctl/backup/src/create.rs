@@ -785,7 +785,7 @@ fn read(path: &Path) -> Result<Option<Vec<u8>>, BackupError> {
 }
 
 /// Runs `work`, which reads files, on a thread that is allowed to block.
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     match tokio::task::spawn_blocking(work).await {
         Ok(result) => result,
         Err(error) => std::panic::resume_unwind(error.into_panic()),

@@ -29,6 +29,7 @@ mod manifest;
 mod objects;
 pub mod plan;
 mod prune;
+mod records;
 mod restore;
 mod s3;
 

@@ -4,11 +4,15 @@ use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
+use store::CorruptedRecords;
+use tokio::sync::mpsc;
 
-use crate::create::CONCURRENT_TRANSFERS;
+use crate::create::{CONCURRENT_TRANSFERS, blocking};
 use crate::manifest::{BackupCommitLogPart, BackupManifest, USERS_FILE, is_file_name, object_name};
 use crate::plan::{self, add_rows};
+use crate::records::{self, DownloadedPart};
 use crate::{BackupError, BackupRepository};
 
 /// The staging directory. A restore first writes everything into this directory, so that no broker
@@ -62,6 +66,27 @@ pub struct BackupVerifySummary {
     pub checked_bytes: u64,
     /// One sentence for each missing or damaged object.
     pub faults: Vec<String>,
+    /// The records that were already corrupted when they were backed up.
+    pub corrupted_records: Vec<CorruptedRecords>,
+}
+
+impl BackupVerifySummary {
+    /// Counts the result of reading one object. Returns the object's content, or `None` if it is
+    /// missing or damaged.
+    fn count(&mut self, result: Result<Bytes, BackupError>) -> Result<Option<Bytes>, BackupError> {
+        self.checked_object_count += 1;
+        match result {
+            Ok(bytes) => {
+                self.checked_bytes += bytes.len() as u64;
+                Ok(Some(bytes))
+            }
+            Err(fault @ BackupError::Damaged { .. }) => {
+                self.faults.push(fault.to_string());
+                Ok(None)
+            }
+            Err(error) => Err(error),
+        }
+    }
 }
 
 /// The times of all backups, oldest first.
@@ -319,8 +344,8 @@ pub async fn most_complete(
     Ok(Some(best_repository))
 }
 
-/// Reads all objects that a restore would read, and verifies their checksums. A missing or damaged
-/// object is reported as a fault in the summary, not as an error.
+/// Reads all objects that a restore would read, and verifies their checksums and those of the
+/// records in them. Damage is reported in the summary, not as an error.
 pub async fn verify(
     repository: &BackupRepository,
     point: impl Into<RestorePoint>,
@@ -347,26 +372,48 @@ pub async fn verify(
             log_backup.files.get(*path)?,
         ))
     });
-    let log_parts = log_backup
-        .log
-        .iter()
-        .map(|part| (part.name(), &part.object));
 
-    // Each check yields a pair: the number of intact bytes, and the fault if the object is damaged.
-    let checks = futures::stream::iter(metadata_files.chain(newer_files).chain(log_parts)).map(
-        async |(name, object)| match repository.read(&name, object).await {
-            Ok(_) => Ok((object.length, None)),
-            Err(fault @ BackupError::Damaged { .. }) => Ok((0, Some(fault.to_string()))),
-            Err(error) => Err(error),
-        },
-    );
-    let results: Vec<_> = checks.buffered(CONCURRENT_TRANSFERS).try_collect().await?;
+    let mut summary = BackupVerifySummary::default();
+    for (name, object) in metadata_files.chain(newer_files) {
+        summary.count(repository.read(&name, object).await)?;
+    }
+    verify_log(repository, &log_backup, &mut summary).await?;
+    Ok(summary)
+}
 
-    Ok(BackupVerifySummary {
-        checked_object_count: results.len(),
-        checked_bytes: results.iter().map(|(bytes, _)| bytes).sum(),
-        faults: results.into_iter().filter_map(|(_, fault)| fault).collect(),
-    })
+/// Checks the parts of a backup's log and the records in them, and adds the results to `summary`.
+async fn verify_log(
+    repository: &BackupRepository,
+    manifest: &BackupManifest,
+    summary: &mut BackupVerifySummary,
+) -> Result<(), BackupError> {
+    let (sender, receiver) = mpsc::channel(1);
+    let owned_manifest = manifest.clone();
+    let check_records = blocking(move || records::find_corrupted(&owned_manifest, receiver));
+
+    let check_parts = async {
+        let mut sender = Some(sender);
+        let mut downloads = futures::stream::iter(&manifest.log)
+            .map(async |part| (part, repository.read(&part.name(), &part.object).await))
+            .buffered(CONCURRENT_TRANSFERS);
+
+        while let Some((part, result)) = downloads.next().await {
+            let start = part.start_phy_offset;
+            match (summary.count(result)?, &sender) {
+                // The send fails if the check of the records has already found enough.
+                (Some(bytes), Some(sender)) => {
+                    let _ = sender.send(DownloadedPart { start, bytes }).await;
+                }
+                // The records after a damaged part are not checked.
+                _ => sender = None,
+            }
+        }
+        Ok::<_, BackupError>(())
+    };
+
+    let (result, corrupted_records) = tokio::join!(check_parts, check_records);
+    summary.corrupted_records = corrupted_records;
+    result
 }
 
 /// Restores the store of a broker into the empty directory `to`. A failed restore leaves nothing

@@ -18,7 +18,8 @@ use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::{ObjectStore as _, ObjectStoreExt as _};
 use store::{
-    Clock, FlushDiskType, MessageStore, PutMessage, RaftLogOpenState, StoreConfig, TagsCode,
+    Clock, FlushDiskType, MessageStore, PutMessage, RaftLogOpenState, ReadOnlyCommitLog,
+    StoreConfig, TagsCode,
 };
 
 const SEGMENT: u64 = 4096;
@@ -437,6 +438,43 @@ async fn empty_successor() -> BackupFixture {
 }
 
 /// Lets the log grow, deletes all log files except the last one, and starts a new backup process.
+#[tokio::test]
+async fn a_record_that_was_corrupted_before_its_backup_is_reported() {
+    let dledger = BackupFixture::dledger(tempfile::tempdir().unwrap(), 1);
+    for (mut rig, log_dir) in [(BackupFixture::new(), "commitlog"), (dledger, "dledger-n0")] {
+        rig.send(50);
+        if log_dir != "commitlog" {
+            rig.store.advance_confirm(rig.store.written_offset());
+            rig.store.drive_blocking();
+        }
+        rig.store.shutdown();
+        let root = rig.dir.path().join("store");
+        let log = ReadOnlyCommitLog::open(&root, None).unwrap();
+        let end = rig.store.written_offset();
+        assert_eq!(log.verify().unwrap(), (0..end, Vec::new()));
+
+        let path = root.join(log_dir).join(format!("{SEGMENT:020}"));
+        let mut bytes = fs::read(&path).unwrap();
+        bytes[300] ^= 1;
+        fs::write(&path, bytes).unwrap();
+
+        let (_, corrupted) = log.verify().unwrap();
+        assert_eq!(corrupted.len(), 1, "{corrupted:?}");
+        assert!(corrupted[0].range.contains(&(SEGMENT + 300)));
+        assert!(corrupted[0].to_string().ends_with("queue 0 of the topic T"));
+
+        rig.back_up(100_000).await;
+        let summary = verify(&rig.objects, None).await.unwrap();
+        assert_eq!(summary.faults, [""; 0]);
+        assert_eq!(summary.corrupted_records, corrupted);
+
+        fs::remove_file(&path).unwrap();
+        let (_, corrupted) = log.verify().unwrap();
+        assert_eq!(corrupted.len(), 1, "{corrupted:?}");
+        assert_eq!(corrupted[0].range, SEGMENT..2 * SEGMENT);
+    }
+}
+
 fn expire_log(rig: &mut BackupFixture) {
     rig.send(100);
     let root = rig.dir.path().join("store");
@@ -605,6 +643,8 @@ async fn a_restored_dledger_group_continues_its_backups() {
 
     old.memory.delete(&missing).await.unwrap();
     new.back_up(500_000).await;
+    let summary = verify(&new.objects, None).await.unwrap();
+    assert_eq!(summary.corrupted_records, []);
     let again = restored(&old, RestorePoint::Newest).await;
     assert_eq!(again.store.max_offset("T", 0), 55);
 }

@@ -18,7 +18,7 @@ use protocol::wording::plural;
 use serde::Serialize;
 
 use crate::confirm::{ConfirmArgs, MessageLoss};
-use crate::output::{OutputFormat, TextTable, format_duration, or_dash, time};
+use crate::output::{OutputFormat, TextTable, format_duration, or_dash, size, time};
 use crate::time_args::{at, duration, now_ms, timestamp_ms_ago};
 
 /// The number of backups for which `backup list` shows a size, starting with the newest backup. The
@@ -32,8 +32,8 @@ pub(crate) enum BackupCommand {
     Create(BackupCreateArgs),
     /// List all backups with their times and names. Sizes are shown for the newest backups only
     List(BackupListArgs),
-    /// Check that a backup can be restored, by reading all its objects and comparing their
-    /// checksums
+    /// Check that a backup can be restored, by comparing the checksums of all its objects and
+    /// records
     Verify(BackupVerifyArgs),
     /// Restore a broker's store into an empty directory
     Restore(BackupRestoreArgs),
@@ -218,6 +218,13 @@ async fn verify(args: &BackupVerifyArgs) -> Result<()> {
         bail!(
             "this backup cannot be restored:\n{}",
             outcome.faults.join("\n")
+        );
+    }
+    if !outcome.corrupted_records.is_empty() {
+        let lines = Vec::from_iter(outcome.corrupted_records.iter().map(ToString::to_string));
+        bail!(
+            "this backup contains records that were corrupted on the broker's disk:\n{}",
+            lines.join("\n")
         );
     }
 
@@ -408,15 +415,6 @@ fn print_outcome(outcome: &BackupCreateOutcome, report_unchanged: bool) {
         );
     } else if report_unchanged {
         tell!("{}  nothing new", time(now_ms()));
-    }
-}
-
-fn size(bytes: u64) -> String {
-    match bytes {
-        0..1_024 => plural(bytes, "byte"),
-        1_024..1_048_576 => format!("{:.1} KiB", bytes as f64 / 1_024.0),
-        1_048_576..1_073_741_824 => format!("{:.1} MiB", bytes as f64 / 1_048_576.0),
-        _ => format!("{:.1} GiB", bytes as f64 / 1_073_741_824.0),
     }
 }
 

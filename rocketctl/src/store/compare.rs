@@ -24,6 +24,18 @@ pub(crate) struct StoreLocationArgs {
 }
 
 impl StoreLocationArgs {
+    /// Opens the store's log for reading. Fails if the broker is running.
+    pub(super) fn open_log(&self) -> Result<ReadOnlyCommitLog> {
+        let (root, commit_log) = self.directories()?;
+        let log = ReadOnlyCommitLog::open(&root, commit_log.as_deref())?;
+        ensure!(
+            !log.is_locked()?,
+            "the broker of {} is running: stop it first",
+            root.display()
+        );
+        Ok(log)
+    }
+
     /// Returns the store's root directory (`storePathRootDir`) and, if one is configured, the
     /// directory of its CommitLog (`storePathCommitLog`).
     fn directories(&self) -> Result<(PathBuf, Option<PathBuf>)> {
@@ -78,13 +90,7 @@ impl CommitLogSummary {
     /// Summarizes the log of a stopped broker without changing its store. Fails if the broker is
     /// running or is a member of a DLedger group.
     pub(super) fn of(store: &StoreLocationArgs) -> Result<Self> {
-        let (root, commit_log) = store.directories()?;
-        let log = ReadOnlyCommitLog::open(&root, commit_log.as_deref())?;
-        ensure!(
-            !log.is_locked()?,
-            "the broker of {} is running: stop it first",
-            root.display()
-        );
+        let log = store.open_log()?;
         ensure!(
             !log.is_dledger(),
             "the store of a dledger group cannot go to Apache's broker"

@@ -5,11 +5,13 @@
 //! their own. Every item except padding contains its own position and a checksum, so it can be
 //! verified without its neighbours.
 
-use std::io;
 use std::ops::Range;
+use std::{fmt, io};
 
 use crate::commit_log::frame::{FRAME_HEADER, RaftFrameHeader, begins_frame};
-use crate::commit_log::record::{self, MAX_STORED_BODY_BYTES, PeekResult, RECORD_OVERHEAD};
+use crate::commit_log::record::{
+    self, HeaderCheck, MAX_STORED_BODY_BYTES, PeekResult, RECORD_OVERHEAD, StoredRecord,
+};
 
 /// How many bytes are read at a time, unless an item is longer.
 const READ_BYTES: u64 = 256 << 10;
@@ -17,15 +19,79 @@ const READ_BYTES: u64 = 256 << 10;
 pub(crate) const MAX_ITEM_BYTES: u64 = (MAX_STORED_BODY_BYTES + RECORD_OVERHEAD) as u64;
 /// The size and the magic code, by which the kind of an item is recognized.
 const PREFIX_BYTES: usize = 8;
+/// [`verify_log`] stops when it has found this many corrupted ranges.
+const MAX_REPORTED_RANGES: usize = 100;
 
 /// Reads from one segment of a log, like `pread`, and returns the number of bytes read.
-pub(crate) type ReadAt<'a> = &'a dyn Fn(u64, &mut [u8]) -> io::Result<usize>;
+pub type ReadAt<'a> = &'a dyn Fn(u64, &mut [u8]) -> io::Result<usize>;
 
 /// One intact item, or the bytes between two intact items. A span lies within one segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Span {
     pub(crate) range: Range<u64>,
     pub(crate) is_intact: bool,
+}
+
+/// A range of the log that holds no intact record.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CorruptedRecords {
+    /// The log positions. They lie within one file.
+    pub range: Range<u64>,
+    /// The topic, the queue and the offset of the first record, if its header is intact.
+    pub first_message: Option<String>,
+}
+
+impl fmt::Display for CorruptedRecords {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Range { start, end } = self.range;
+        let len = end - start;
+        write!(f, "{len} bytes at position {start} are corrupted")?;
+        match &self.first_message {
+            Some(message) => write!(f, ", beginning with {message}"),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Checks the records in `range` of a log against their checksums, and returns the first 100
+/// corrupted ranges.
+///
+/// `range` must start at a record or a Raft frame. It may end inside a record, as the log of a slave
+/// does, and that record is not checked. Each call of `read_at` starts at or after the start of the
+/// previous call, so the log can be a stream.
+///
+/// # Errors
+///
+/// If `read_at` fails.
+pub fn verify_log(
+    read_at: ReadAt<'_>,
+    segment_size: u64,
+    range: Range<u64>,
+) -> io::Result<Vec<CorruptedRecords>> {
+    let mut verifier = LogVerifier::new(read_at, segment_size, range.end);
+    let mut corrupted = Vec::new();
+    let mut position = range.start;
+
+    while position < range.end && corrupted.len() < MAX_REPORTED_RANGES {
+        if let Some(end) = verifier.item_end(position)? {
+            position = end;
+            continue;
+        }
+
+        // Examine the header first, because the search for the next item reads past it.
+        let first_message = verifier.describe_record(position)?;
+        let is_cut_off = verifier.is_cut_off(position)?;
+        let span = verifier.span_at(position)?;
+
+        position = span.range.end;
+        if !is_cut_off || position < range.end {
+            corrupted.push(CorruptedRecords {
+                range: span.range,
+                first_message,
+            });
+        }
+    }
+    Ok(corrupted)
 }
 
 /// Verifies the items of a log, or of a part of a log.
@@ -140,6 +206,36 @@ impl<'a> LogVerifier<'a> {
 
         let bytes = self.bytes(position..position + size as u64)?;
         Ok((bytes.len() == size && record::has_consistent_lengths(bytes)).then_some(bytes))
+    }
+
+    /// Names the topic, the queue and the offset of the record at `position`. Returns `None` if the
+    /// record's header is corrupted.
+    pub(crate) fn describe_record(&mut self, position: u64) -> io::Result<Option<String>> {
+        let record = self
+            .unverified_record(position)?
+            .filter(|bytes| HeaderCheck::of(bytes) != HeaderCheck::Corrupted)
+            .and_then(|bytes| StoredRecord::parse(bytes, false));
+        Ok(record.map(|record| {
+            format!(
+                "offset {} in queue {} of the topic {}",
+                record.queue_offset, record.queue_id, record.topic
+            )
+        }))
+    }
+
+    /// Whether the item at `position` seems to extend beyond the end of the log.
+    fn is_cut_off(&mut self, position: u64) -> io::Result<bool> {
+        let remaining_len = self.end - position;
+        let head = self.bytes(position..position + FRAME_HEADER as u64)?;
+
+        let min_len = if begins_frame(head) {
+            RaftFrameHeader::parse(head).map_or(FRAME_HEADER, |frame| frame.frame_len as usize)
+        } else if let PeekResult::Record { size } = record::peek(head) {
+            size
+        } else {
+            PREFIX_BYTES
+        };
+        Ok(min_len as u64 > remaining_len)
     }
 
     /// Returns the span that starts at `position`, which must be before the end of the log. The
@@ -288,6 +384,41 @@ mod tests {
             records.push(start..log.len() as u64);
         }
         (log, records)
+    }
+
+    /// Verifies `log[..end]`, and checks that the reads never go back.
+    fn corrupted_ranges(log: &[u8], end: u64) -> Vec<Range<u64>> {
+        let last_position = std::cell::Cell::new(0);
+        let read_at: ReadAt<'_> = &|position, buffer| {
+            assert!(last_position.replace(position) <= position);
+            Ok(read_slice(log, 0, position, buffer))
+        };
+        let corrupted = verify_log(read_at, SEGMENT_BYTES, 0..end).unwrap();
+        corrupted.into_iter().map(|found| found.range).collect()
+    }
+
+    #[test]
+    fn verification_finds_every_flipped_bit_but_accepts_an_incomplete_last_record() {
+        let mut log = encode(0, b"first");
+        let second_start = log.len() as u64;
+        log.extend(encode(second_start, b"second"));
+        let third_start = log.len() as u64;
+        log.extend(encode(third_start, b"third"));
+        let end = log.len() as u64;
+
+        for cut_end in 0..=end {
+            assert_eq!(corrupted_ranges(&log, cut_end), [], "{cut_end}");
+        }
+
+        let second_record = second_start..third_start;
+        for position in second_record.clone() {
+            for bit in 0..8 {
+                log[position as usize] ^= 1 << bit;
+                let found = corrupted_ranges(&log, end);
+                assert_eq!(found, std::slice::from_ref(&second_record), "{position}");
+                log[position as usize] ^= 1 << bit;
+            }
+        }
     }
 
     #[test]

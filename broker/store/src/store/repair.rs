@@ -327,18 +327,10 @@ impl MessageStore {
             segment.path.display()
         );
 
-        self.with_verifier(|verifier, _| {
-            let record = verifier
-                .unverified_record(range.start)?
-                .filter(|bytes| HeaderCheck::of(bytes) != HeaderCheck::Corrupted)
-                .and_then(|bytes| StoredRecord::parse(bytes, false));
-            Ok(match record {
-                Some(record) => format!(
-                    "{place}, beginning with offset {} in queue {} of the topic {}",
-                    record.queue_offset, record.queue_id, record.topic
-                ),
-                None => place,
-            })
+        let message = self.with_verifier(|verifier, _| verifier.describe_record(range.start))?;
+        Ok(match message {
+            Some(message) => format!("{place}, beginning with {message}"),
+            None => place,
         })
     }
 
