@@ -59,7 +59,7 @@ const BOOKKEEPING_TOPICS: [&str; 4] = [
     LEASE_TOPIC,
     STATE_TOPIC,
 ];
-/// Stands in for the request code where there is none, as in a gRPC call.
+/// The placeholder code for a request that has no remoting code, such as a gRPC call.
 const NO_REQUEST_CODE: i32 = 0;
 /// Limit on the resource names in the audit log line of a denied request.
 const MAX_LOGGED_NAMES: usize = 8;
@@ -172,9 +172,9 @@ impl Authorizer {
         let requested_resources = std::mem::take(&mut permissions.resources);
         let mut requesting_group: Option<Cow<'a, str>> = None;
 
-        // The name of a retry topic may fit several groups. The group that the request names is
-        // then used to determine the owner, so that group must be known first. A request lists its
-        // group after its topics, so iterate backwards. The order is restored after the loop.
+        // A retry topic's name can be ambiguous about which group owns the topic. The group that
+        // the request names resolves the ambiguity. A request lists its group after its topics, so
+        // iterate backwards to see the group first. The order is restored after the loop.
         for requested in requested_resources.into_iter().rev() {
             match requested.kind {
                 AclResourceType::Topic => {
@@ -299,9 +299,9 @@ impl Authorizer {
             user,
         } = caller;
 
-        // `authorize` below calls `verify` only if the request is not exempt. `verify` empties
-        // `unused_signature_check`. So if that variable is still `Some` afterwards, the request is
-        // exempt.
+        // `verify` records two things: whether the signature is valid, and whether it was checked
+        // at all. `authorize` does not call `verify` for an exempt request, so
+        // `unused_signature_check` is still `Some` afterwards exactly if the request is exempt.
         let mut is_signature_valid = false;
         let mut unused_signature_check = Some(is_signed);
         let verify = |secret: &SigningKey| {
@@ -323,11 +323,12 @@ impl Authorizer {
             // The request is exempt. With `plain_acl.yml`, a whitelisted address is trusted to name
             // its own account.
             Some(_) if self.uses_plain_acl() => true,
-            // With RocketMQ 5.3's ACL, an exempt request gets the user that it names only if its
+            // The request is exempt. With RocketMQ 5.3's ACL, its user name is trusted only if its
             // signature is valid.
             Some(is_signed) => self.metadata.users.authenticate(user, is_signed).is_ok(),
         };
 
+        // Reuse the previous principal if nothing about the caller has changed.
         let trusted_user = user.filter(|name| is_user_name_trusted && !name.is_empty());
         let is_same_caller = |principal: &&Principal| {
             principal.address == address
@@ -543,7 +544,8 @@ impl Principal {
         self.identity.as_ref()?.user.as_deref()
     }
 
-    /// The same name as [`Self::user`] returns, as an `Arc` that the caller can clone and keep.
+    /// Returns the authenticated user's name, if any, as an `Arc` that the caller can clone and
+    /// keep.
     pub(crate) fn user_name(&self) -> Option<&Arc<str>> {
         self.identity.as_ref()?.user.as_ref()
     }
@@ -570,15 +572,16 @@ impl Principal {
         broker.node.memory_or_whole(self.user_memory(broker))
     }
 
-    /// Like [`Self::user`], but also `None` for an [administrator](Self::is_administrator).
+    /// Returns the authenticated user's name. Returns `None` if there is no user, or if the user is
+    /// an [administrator](Self::is_administrator).
     #[inline]
     pub(crate) fn ordinary_user(&self) -> Option<&str> {
         self.user().filter(|_| !self.is_administrator())
     }
 
-    /// Whether this is a super user, such as a broker, or an administrator of `plain_acl.yml`.
-    /// False without access control. The result is cached, so it must not be used to authorize a
-    /// request.
+    /// Whether this principal is a super user (a broker is one) or an administrator of
+    /// `plain_acl.yml`. Returns false without access control. The result is cached, so it must not
+    /// be used to authorize a request.
     #[inline]
     pub(crate) fn is_administrator(&self) -> bool {
         let Some(identity) = &self.identity else {
@@ -765,8 +768,8 @@ impl Principal {
         })
     }
 
-    /// Reads the record at `position` in the commit log, after checking the permissions of the
-    /// request that asks for it. Returns `None` if no record begins there. May read from disk.
+    /// Reads the record at `position` in the commit log, and checks that the request may access it.
+    /// Returns `None` if no record begins there. May read from disk.
     ///
     /// `code` is the request's code, and `group` is the consumer group that the request names. The
     /// request needs permission for one of `actions`, either on the record's topic or on a light
@@ -834,7 +837,8 @@ impl Principal {
             .any(|(_, name)| self.may(code, resource(AclResourceType::Topic, name.into(), actions)))
     }
 
-    /// Like [`Self::check_stored`], but also checks the permission for the consumer group, if any.
+    /// Checks the permissions for a stored message's topic and for the consumer group, if any. A
+    /// denial does not reveal the topic to the client.
     fn check_topic_and_group<'a>(
         &self,
         code: i32,
@@ -972,9 +976,9 @@ pub(crate) fn resource(
     }
 }
 
-/// Writes an audit log line: who did what from where, and whether it was allowed. `request_name`
-/// and `code` identify the request, and `subject` names its resources. Lines about denials are
-/// rate-limited.
+/// Writes an audit log line that says who sent which request from which address, and whether it was
+/// allowed. `request_name` and `code` identify the request, and `subject` names its resources.
+/// Lines about denials are rate-limited.
 pub(crate) fn audit(
     from: SocketAddr,
     user: Option<&str>,

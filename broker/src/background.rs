@@ -1,4 +1,4 @@
-//! The list of a broker's background services, for production and for the simulation.
+//! Starts and stops a broker's background services. Production and the simulation share this code.
 
 use std::io;
 use std::sync::Arc;

@@ -19,8 +19,8 @@ const MAX_ENTRIES_PER_BACKLOG: i64 = 20_000;
 /// The maximum number of ConsumeQueue entries that are read for a whole metrics scrape or request.
 /// This many entries take 20 MB.
 const MAX_ENTRIES: i64 = 1_000_000;
-/// The scan for one backlog may use at most the remaining [`MAX_ENTRIES`] budget divided by this
-/// number. This leaves part of the budget for the other backlogs.
+/// Limits the scan for one backlog to a fraction of the remaining [`MAX_ENTRIES`] budget: with 50,
+/// to one fiftieth. This leaves part of the budget for the other backlogs.
 const REMAINDER_DIVISOR: i64 = 50;
 /// The scan for a backlog may always read this many ConsumeQueue entries. That takes no longer than
 /// reading a single entry.

@@ -28,7 +28,7 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
     .await
 }
 
-/// Like [`run_blocking`], but uses a thread of `pool`. The work counts toward `user`'s share of
+/// Runs `work` on a thread of `pool`, where it may block. The work counts toward `user`'s share of
 /// that pool.
 pub(crate) async fn run_on<T: Send + 'static>(
     pool: &BlockingPool,

@@ -63,7 +63,7 @@ use crate::transaction::transaction_check;
 use crate::{forward, pull};
 use crate::{gateway, registration, role_change, system_queues};
 
-/// The VIP channel port is the main port minus this.
+/// The number that is subtracted from the main port to get the VIP channel port.
 const VIP_CHANNEL_PORT_OFFSET: u16 = 2;
 /// The maximum number of waiting send responses that a store thread sends itself when the log
 /// advances. If more responses are waiting, a worker thread sends them, so that the store thread
@@ -72,8 +72,9 @@ const MAX_INLINE_ACKS: usize = 8;
 /// The interval of small periodic tasks, such as updating statistics and checking for flush
 /// timeouts.
 const TICK: Duration = Duration::from_secs(1);
-/// When the disk is slow, the broker holds back send responses to slow the producers down. This is
-/// the maximum delay for a send that does not require a flush. Clients give up after 3 s.
+/// The maximum time for which the broker holds back the response to a send that requires no flush.
+/// The broker holds back responses to slow the producers down while the disk is slow. Clients give
+/// up after 3 s.
 const MAX_ACK_HOLD: Duration = Duration::from_secs(1);
 /// At shutdown, the slaves get at least this much time to copy the end of the log. This holds even
 /// if an earlier wait has already used up the shutdown grace period.
@@ -83,7 +84,7 @@ const EXPIRE_CLIENTS_INTERVAL: Duration = Duration::from_secs(10);
 /// more unread, the broker stops reading from that connection.
 const OUTBOX_LIMIT: usize = 4 * 1024 * 1024;
 
-/// Why a broker did not start, as one line for the user.
+/// The reason why a broker did not start. Each error is displayed as one line for the user.
 #[derive(Debug, thiserror::Error)]
 pub enum BrokerStartError {
     /// The configuration cannot be used.
@@ -208,9 +209,9 @@ async fn persist_metadata(state: &BrokerState) {
 
     if !state.state_log.is_attached() {
         // The metadata does not come from the state log yet, for example because another program
-        // has written the JSON files. Wait until this broker has rewritten the files with its own
-        // checksum. If the broker crashed before that, the files would still look like another
-        // program's at the next start. They would then take precedence over the log again.
+        // has written the JSON files. Such foreign files take precedence over the log. Wait until
+        // this broker has rewritten the files with its own checksum. Otherwise they would still
+        // look foreign after a crash, and would override the log again.
         let writer = Arc::clone(&state.metadata.config_writer);
         let _ = runtime::task::spawn_blocking(move || writer.flush()).await;
     }
@@ -219,8 +220,8 @@ async fn persist_metadata(state: &BrokerState) {
 /// Warns if the store has messages of topics that `topics.json` lacks.
 fn warn_of_lost_topics(state: &BrokerState) {
     // Do not warn on a slave or a dledger member, because these brokers may lack topics only
-    // temporarily. A slave may still have to copy the topics from its master. A dledger member may
-    // not know yet that the state records with its topics are committed.
+    // temporarily. A slave may still have to copy the topics from its master. A dledger member
+    // reads its topics from the log, and may not know yet that those records are committed.
     let settings = &state.node.settings;
     if settings.dledger.is_some() || settings.raw_config.broker_role == BrokerRole::Slave {
         return;
@@ -304,8 +305,9 @@ impl Broker {
         warn_of_lost_topics(state);
         persist_metadata(state).await;
 
-        // A broker that is master from the start reads its state records before it can repair them,
-        // so its reads must not wait yet.
+        // `hold_reads` makes reads of corrupted records wait for a repair. A broker that starts as
+        // master reads its state records before the repair runs, so it would wait forever. For such
+        // a broker, `start_repair` below makes the call.
         let repair = LogRepair::new(state);
         if !state.node.is_master() {
             repair.hold_reads();
@@ -413,7 +415,8 @@ impl Broker {
         Ok(())
     }
 
-    /// Starts the repair of the log, and the scrubber.
+    /// Starts the task that repairs corrupted parts of the log, and the scrubber that looks for
+    /// them.
     fn start_repair(&self, repair: LogRepair) {
         repair.hold_reads();
 
@@ -467,8 +470,9 @@ impl Broker {
 
     /// Creates the `users` that were migrated from `plain_acl.yml`, unless they exist already.
     ///
-    /// Only a master can create users. Any other broker retries in the background, until it becomes
-    /// master or receives the users from its master.
+    /// Only a master can create users. If the users cannot be created now, a background task
+    /// retries until they exist: either this broker creates them as master, or it receives them
+    /// from its master.
     fn add_missing_users(&self, users: Vec<AclUser>) {
         let state = Arc::clone(&self.state);
 
@@ -713,9 +717,9 @@ impl std::fmt::Debug for Broker {
     }
 }
 
-/// Answers the pulls that time out, and does the work on waiting polls that other threads have
-/// deferred, until `stop` is cancelled. The work is done in small slices, so that other tasks can
-/// run in between.
+/// Maintains the long polls until `stop` is cancelled: answers the pulls that time out, and does
+/// the work that other threads have deferred. The work is done in small slices, so that other tasks
+/// can run in between.
 async fn maintain_polls(broker: Arc<BrokerState>, stop: CancellationToken) {
     let polls = &broker.suspended_polls;
     loop {
@@ -836,8 +840,8 @@ pub(crate) fn export_metadata(settings: BrokerSettings) -> Result<(), BrokerStar
     result
 }
 
-/// Starts the background services. A broker that is master from the start, without asking other
-/// members of its group, takes on the master role before the services start.
+/// Starts the background services. If the broker is already master, because it need not ask other
+/// members of its group, it first completes taking on that role.
 pub(crate) fn start_background_services(
     state: &Arc<BrokerState>,
     services: &BackgroundServices,
@@ -896,9 +900,9 @@ fn listen_to_store(
             && compaction.can_release(&file_range)
             && state.state_log.can_release(&file_range);
         // If messages in the file are still needed, they must first be copied to the end of the
-        // log. A slave cannot do that itself, so `request_release` asks the master, and normally
-        // returns false. It returns true only if the master has made the copies, but the slave's
-        // disk is too full to receive them. The slave must then delete the file to make room.
+        // log. A slave cannot do that itself, so `request_release` asks the master and returns
+        // false. The exception is a slave whose disk is too full to receive the master's copies:
+        // the call then returns true, so that the slave deletes the file to make room.
         can_release || metadata_sync::request_release(&state, file_range)
     }));
 
@@ -952,7 +956,7 @@ fn watermark_moved(state: &Arc<BrokerState>, marks: &CommitLogWatermarks) {
     state.watermark_moved(marks, should_offload);
 }
 
-/// What [`build`] does if a state record is missing or damaged.
+/// Selects how [`build`] reacts if a state record is missing or damaged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OnDamagedStateLog {
     /// Continue with the JSON files, which may lack the latest changes.

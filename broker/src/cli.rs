@@ -201,8 +201,8 @@ fn key_source(key: &str, options: &BrokerArgs) -> Option<ConfigValueOrigin> {
     Some(ConfigValueOrigin::File(path.clone(), line))
 }
 
-/// Extends a configuration error with the place where the rejected value was set, if that place is
-/// known.
+/// Prefixes a configuration error with the environment variable or the file line that has set the
+/// rejected value, if that is known.
 fn with_key_source(error: config::broker::ConfigError, options: &BrokerArgs) -> anyhow::Error {
     let config::broker::ConfigError::Refused { key, .. } = &error else {
         return error.into();
@@ -213,8 +213,9 @@ fn with_key_source(error: config::broker::ConfigError, options: &BrokerArgs) -> 
     }
 }
 
-/// Fails if `properties` contains an unsupported JVM system property that would matter with this
-/// `config`. Such properties set the domain for name server lookup, or the path of the ACL file.
+/// Fails if `properties` sets an unsupported JVM system property on which this `config` would
+/// depend. The unsupported properties are the domain for name server lookup, and the paths of the
+/// ACL files.
 fn check_properties(properties: &JvmSystemProperties, config: &BrokerConfig) -> anyhow::Result<()> {
     ensure!(
         properties.get(NAMESRV_DOMAIN).is_none() || !config.namesrv_addr.is_empty(),

@@ -1,13 +1,15 @@
 //! Shares the broker's connections among its users.
 //!
-//! A connection is accepted before its user is known. So a user's share cannot decide whether a
-//! connection is accepted, but only whether it is *protected* afterwards. An unprotected connection
-//! is served like any other, until the broker closes it to make room for a new one.
+//! A connection is accepted before its user is known, so a user's share cannot prevent the
+//! connection. Instead, a connection that fits into the share is *protected* from being closed. An
+//! unprotected connection is served like any other, until the broker closes it to make room for a
+//! new one.
 //!
 //! *Ordinary users* are all users except brokers and administrators. Together, they can protect
 //! only a part of the connections. The remaining connections are free or can be closed, so brokers
-//! and administrators can always connect. Their own connections are always protected. The shares
-//! cover all ports and both protocols together, because all ports use the same file descriptors.
+//! and administrators can always connect. The connections of brokers and administrators are always
+//! protected. The shares cover all ports and both protocols together, because all ports use the
+//! same file descriptors.
 //!
 //! The memory limit also caps each user's share. The number of unprotected connections has a limit
 //! of its own, so the memory that one user's connections can take is bounded.
@@ -20,8 +22,8 @@ use remoting::Connection;
 
 use crate::authorization::Principal;
 
-/// The number of connections is divided by this number to get the part that is kept free for new
-/// clients. With 8, ordinary users together can protect at most seven eighths from being closed.
+/// Sets the fraction of the connections that stays available to new clients. With 8, that is one
+/// eighth, so ordinary users together can protect at most seven eighths from being closed.
 const UNPROTECTED_PART_DIVISOR: usize = 8;
 
 /// How many connections clients can have now, given the setting `maxConnections`. The result
@@ -71,8 +73,9 @@ impl ConnectionShares {
         self.try_take_without_cap(principal.user_name()?)
     }
 
-    /// Counts a link to another broker group among the connections of `user` that fit into the
-    /// memory limit. Such a link is optional, so half of these connections are kept for clients.
+    /// Takes one connection from the share of `user`, for a link to another broker group. Returns
+    /// `None` if there is no room. A link is optional, so it is refused once the user holds half of
+    /// the connections that the memory limit allows. The other half is kept for clients.
     pub(crate) fn try_take_for_link(&self, user: &Arc<str>) -> Option<SharePermit> {
         if self.user_cap == usize::MAX {
             return Some(self.protected.empty_permit(Some(user)));
@@ -83,7 +86,8 @@ impl ConnectionShares {
         self.try_take_without_cap(user)
     }
 
-    /// Like [`Self::try_take`], but ignores the memory limit.
+    /// Takes one connection from the share of `user`, ignoring the cap that the memory limit sets.
+    /// Returns `None` if the share is used up.
     fn try_take_without_cap(&self, user: &Arc<str>) -> Option<SharePermit> {
         let connections = connection_limit(self.max_connections);
         let unprotected = connections.div_ceil(UNPROTECTED_PART_DIVISOR);
@@ -95,8 +99,9 @@ impl ConnectionShares {
     /// an administrator or has room in its share. If another broker uses the connection to forward
     /// a client's requests, the connection counts towards the share of that client's user.
     ///
-    /// Returns false if the connection must be closed. That is the case if it exceeds its user's
-    /// share but is already protected for another reason, such as a broker's certificate.
+    /// Returns false if the connection must be closed. That is the case if the connection does not
+    /// fit into its user's share, but is already protected for another reason, such as a broker's
+    /// certificate. Such a connection would otherwise bypass the share.
     #[inline]
     #[must_use]
     pub(crate) fn protect(
@@ -110,7 +115,8 @@ impl ConnectionShares {
         }
 
         // A broker that forwards a client's requests also sends its own requests over the same
-        // connection. These must not protect the connection if the client is over its share.
+        // connection. The broker's own requests must not protect the connection if the client is
+        // over its share.
         if principal.is_administrator() {
             if matches!(claim, ConnectionClaim::Unclaimed) {
                 connection.set_identified();
@@ -118,6 +124,8 @@ impl ConnectionShares {
             return true;
         }
 
+        // Try to fit the connection into the user's share. A slot that is reserved for servers
+        // never counts towards a share.
         let permit = if connection.uses_reserved_slot() {
             None
         } else if connection.is_identified() {
@@ -133,6 +141,8 @@ impl ConnectionShares {
             return true;
         }
 
+        // The connection did not fit. It may stay open only if its request had no user, or if it is
+        // unprotected (not *identified*), so that the broker can close it later to make room.
         *claim = ConnectionClaim::OverShare;
         principal.user().is_none() || !connection.is_identified()
     }

@@ -65,8 +65,9 @@ impl BrokerContext {
             return Err(HealthProbeFailure::new(store::LogStall::Deadlock));
         }
 
-        // A restart does not repair a hanging disk, and the new process could not open its store.
-        // Brokers that share a storage system would also all be restarted at once.
+        // A stuck event loop calls for a restart, unless the disk hangs. A restart does not repair
+        // a hanging disk, and the new process could not open its store. In addition, all brokers
+        // that share a storage system would be restarted at once.
         match EventLoopStall::of(&self.state) {
             Some(stall) if stall.needs_restart() && store.stall().is_none() => {
                 Err(HealthProbeFailure::new(stall))

@@ -16,7 +16,7 @@ use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 
 use crate::pop::lite_lag::bound_parent;
 
-/// What is known about the topics of one group at one moment.
+/// A snapshot of the topics that one consumer group is known to read.
 pub(crate) struct ConsumerGroupTopics<'a> {
     broker: &'a BrokerState,
     group: &'a str,

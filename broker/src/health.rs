@@ -146,8 +146,8 @@ fn fixed_role_replica_counts(broker: &BrokerState) -> ReplicaCounts {
         .filter(|slave| ha::is_in_sync(broker, slave) && is_responsive(broker, slave))
         .count();
 
-    // `totalReplicas` defaults to 1, which says nothing about the size of the group. With that
-    // value, expect the master and the slaves that have been connected recently.
+    // A `totalReplicas` of 1 is the default, and says nothing about the size of the group. In that
+    // case, expect the master plus the slaves that have been connected recently.
     let expected = match config.total_replicas {
         ..=1 => 1 + broker.replicas.recent_slave_count(),
         total => total.unsigned_abs() as usize,

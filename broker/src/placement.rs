@@ -27,7 +27,8 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(30);
 /// How long to wait after a failed round of polling before starting the next round.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The response to GET_ORDER_QUEUES: [`OrderTopicQueueCounts`] as text, by topic.
+/// The response to GET_ORDER_QUEUES. It maps each topic's name to the text form of its
+/// [`OrderTopicQueueCounts`].
 type OrderQueueCountsByTopic = BTreeMap<String, String>;
 
 /// The queue counts that this broker group reports to the others.

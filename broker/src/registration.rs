@@ -48,7 +48,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-/// Upstream's limits of `registerNameServerPeriod`.
+/// The range to which upstream clamps `registerNameServerPeriod`.
 const PERIOD_MS: std::ops::RangeInclusive<u64> = 10_000..=60_000;
 /// The delay before the first retry of a failed registration. It doubles with each further failure,
 /// up to [`MAX_RETRY_DELAY`].
@@ -323,8 +323,8 @@ struct RegistrationWorker {
     /// A log throttle for each entry of `namesrvAddr` that could not be resolved.
     unresolved_addr_log_throttles: BTreeMap<String, LogThrottle>,
     missing_master: MissingMasterTracker,
-    /// Whether this broker's last registration was as the elected master. If so, name servers may
-    /// still list it in that role.
+    /// Whether this broker last registered as the elected master of its group. If so, name servers
+    /// may still list it in that role.
     is_registered_as_elected_master: bool,
 }
 
@@ -1160,8 +1160,8 @@ enum TopicSelection<'a> {
     Named(&'a [String]),
 }
 
-/// Whether the broker first asks the name server if that server already has the current version of
-/// the topic table. If it does, the broker need not send the topics.
+/// Selects whether a registration begins by asking the name server for its version of the topic
+/// table. If that version is current, the broker need not send the topics.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum VersionCheck {
     /// Do not ask for the name server's version, and always send the topics.
@@ -1222,8 +1222,8 @@ impl Registration {
         let broker_id = role.broker_id;
 
         // Send the role's election term as the state version. A 5.x name server refuses to replace
-        // a master by one with a lower state version. So a deposed master cannot displace this
-        // broker.
+        // a master with a broker that has a lower state version. So a deposed master cannot
+        // displace this broker.
         let version = DataVersion {
             state_version: i64::try_from(role.term).unwrap_or(i64::MAX),
             ..*table.version()
@@ -1287,7 +1287,8 @@ impl Registration {
             version.counter = -1 - i64::try_from(start).unwrap_or(0);
         }
 
-        // If the complete table is split, each frame states which range of topic names it covers.
+        // If the complete table is split over several frames, each frame states which range of
+        // topic names it covers.
         let mut command = self.request_with_topics(version, &self.topics[start..end]);
         if self.has_all_topics && end - start < self.topics.len() {
             if let Some(previous) = start.checked_sub(1) {
@@ -1479,8 +1480,9 @@ async fn master_at(
     group.broker_addrs.remove(&MASTER_ID)
 }
 
-/// Creates an automatically created topic on every other master of the cluster. Otherwise all
-/// messages of the topic would go to the broker that received the first message.
+/// Creates `topic`, which this broker has created automatically, on every other master of the
+/// cluster. Otherwise all messages of the topic would go to the broker that received the first
+/// message.
 async fn propagate_topic(
     client: RemotingClient,
     name_servers: Vec<SocketAddr>,
@@ -1586,11 +1588,14 @@ fn create_topic_request(topic: &TopicConfig) -> RemotingCommand {
 /// one topic.
 fn frame_end(topics: &[Arc<Topic>], start: usize) -> usize {
     let mut frame_bytes = 0;
-    let fits = |topic: &&Arc<Topic>| {
+    let mut fitting_count: usize = 0;
+    for topic in &topics[start..] {
         frame_bytes += estimated_json_bytes(topic);
-        frame_bytes <= TOPIC_BYTES_PER_FRAME
-    };
-    let fitting_count = topics[start..].iter().take_while(fits).count();
+        if frame_bytes > TOPIC_BYTES_PER_FRAME {
+            break;
+        }
+        fitting_count += 1;
+    }
     (start + fitting_count.max(1)).min(topics.len())
 }
 

@@ -97,7 +97,8 @@ impl RequestError {
         Self::new(response_code::SYSTEM_ERROR, remark)
     }
 
-    /// Turns the response of another broker into an error, unless it is a success.
+    /// Returns another broker's response if it reports success, and otherwise converts it into an
+    /// error.
     pub(crate) fn check(response: RemotingCommand) -> Result<RemotingCommand, Self> {
         if response.is_success() {
             return Ok(response);

@@ -1,4 +1,4 @@
-//! What a member of a group does for its clients when an election changes its role.
+//! Moves clients to the new master when an election changes this broker's role.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,8 +19,8 @@ const TICK: Duration = Duration::from_millis(500);
 /// If a consumer has not pulled from a new master within this time, it is assumed to be still
 /// waiting for the response to a pull that it sent to the former master.
 const FIRST_PULL_TIMEOUT: Duration = Duration::from_secs(1);
-/// After an election, a consumer group may not have pulled from the new master yet. The new master
-/// notifies the consumers of such a group to rebalance at this interval.
+/// The interval at which a new master tells the members of a consumer group to rebalance, if the
+/// group has not pulled from it since the election.
 const REBALANCE_INTERVAL: Duration = Duration::from_millis(300);
 /// How long a forced rebalance hides the members of a consumer group from the group's member list.
 /// A consumer that is missing from the list gives up its queues.
@@ -74,7 +74,8 @@ async fn follow_roles(broker: &Arc<BrokerState>) {
     }
 }
 
-/// Calls [`force_rebalance`] once for each term in which this broker becomes master.
+/// Each time this broker becomes master in a new term, forces a rebalance of the consumer groups
+/// that do not pull from it.
 async fn rebalance_after_elections(broker: &Arc<BrokerState>) {
     let mut roles = broker.node.role.subscribe();
     let mut term = 0;
@@ -112,22 +113,26 @@ async fn force_rebalance(broker: &Arc<BrokerState>) {
         }
     }
 
-    // Keep notifying each group. `first_empty_list_at` is when the first member got the empty list,
-    // and the other members have `REVOCATION_TIME` to get it too. Then restore the list and notify
-    // the members once more, so that they take their queues back.
+    // Notify each group repeatedly, so that its members fetch the empty member list. Once the first
+    // member has done so, the others get `REVOCATION_TIME` to follow. Then restore the list and
+    // notify the members once more, so that they take their queues back.
     let deadline = Instant::now() + REBALANCE_TIMEOUT;
     while !revoked_groups.is_empty() {
         let must_give_up = Instant::now() >= deadline || !broker.node.is_master();
-        revoked_groups.retain(|group| {
-            let first_empty_list_at = rebalances.first_empty_list_at(group);
+        let mut still_revoked_groups = Vec::new();
+        for group in revoked_groups {
+            let first_empty_list_at = rebalances.first_empty_list_at(&group);
             let is_done = must_give_up
                 || first_empty_list_at.is_some_and(|since| since.elapsed() >= REVOCATION_TIME);
             if is_done {
-                rebalances.stop_hiding_members(group);
+                rebalances.stop_hiding_members(&group);
             }
-            notify_members(broker, group);
-            !is_done
-        });
+            notify_members(broker, &group);
+            if !is_done {
+                still_revoked_groups.push(group);
+            }
+        }
+        revoked_groups = still_revoked_groups;
         tokio::time::sleep(REBALANCE_INTERVAL).await;
     }
 }

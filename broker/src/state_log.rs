@@ -13,9 +13,9 @@ use crate::retention::lite_expiry::LiteTopicExpiryScanner;
 /// The interval between two steps of the state log service. A consumer offset may be lost if it was
 /// committed less than this time before a crash or an election.
 const TICK: Duration = Duration::from_millis(200);
-/// The interval at which the stored consumer offsets are counted again. Their number is limited,
-/// and the new count lets new offsets use the room of deleted ones. The users' shares of all tables
-/// are updated at the same time.
+/// The interval at which the stored consumer offsets are counted again. The number of offsets is
+/// limited, and deleted offsets free up room only when they are recounted. The users' shares of all
+/// tables are updated at the same time.
 const RECOUNT_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum average rate at which the consumer offset file is written. To stay below this rate,
 /// a large file is written less often than `flushConsumerOffsetInterval` says. This is acceptable
@@ -39,6 +39,9 @@ impl Service for StateLogService {
 
     fn step(&mut self) -> NextStep {
         tick(&self.state);
+
+        // Apply changes of users only after catching up with the log. An old record could otherwise
+        // activate a password that a later record revokes.
         if !self.state.metadata_sync.is_initial_copy() {
             self.state.state_log.apply_users();
         }
@@ -90,6 +93,9 @@ impl StateLogService {
 pub(crate) fn tick(state: &BrokerState) {
     let state_log = &state.state_log;
     state_log.tick();
+
+    // Clear the mark that the log may have lost its tail, if the mark is no longer needed. A slave
+    // with a fixed role keeps the mark, because it may lack the tail at any time.
     if state_log.is_writer() || state.node.elects_master() {
         state_log.settle_lost_tail();
     }

@@ -20,8 +20,9 @@ use store::{FlushDiskType, LogProgress, LogStall};
 /// The interval of the checks. If a disk write hangs on the event loop, the other connections are
 /// blocked for at most this long.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// A log never counts as stalled earlier than this, even with a short election timeout. Producers
-/// wait this long by default, so a disk that responds within this time still serves them.
+/// The minimum time without progress after which a log counts as stalled, even if the election
+/// timeout is short. Producers wait this long by default, so a disk that responds within this time
+/// still serves them.
 const MIN_STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The timeout for writing queue and index entries. A healthy disk may need seconds for one batch,
 /// because producers choose how many keys their messages have.
@@ -33,7 +34,7 @@ const EVENT_LOOP_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// A broker whose event loop has been stuck for this long is not expected to recover by itself.
 const EVENT_LOOP_DEAD_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The threads that serve connections have been stuck for this long.
+/// A stall of the threads that serve connections. Holds how long they have been stuck.
 #[derive(Debug, thiserror::Error)]
 #[error("no request has been handled for {} s: all worker threads are stuck", .0.as_secs())]
 pub(crate) struct EventLoopStall(Duration);
@@ -84,8 +85,8 @@ impl Service for Watchdog {
     }
 }
 
-/// Logs the stalls that the [`Watchdog`] finds, and has the routes updated. Both can block, so they
-/// are done on a thread of their own.
+/// Logs the stalls that the [`Watchdog`] finds, and triggers an update of the routes. Both can
+/// block, so this service has its own thread.
 pub(crate) struct StallReporter {
     broker: Arc<BrokerState>,
     signal: Arc<ServiceWakeupSignal>,
@@ -185,49 +186,39 @@ struct LogStallDetector {
     sync_wait: Duration,
     dispatch_wait: Duration,
     time_at_limit: Duration,
-    /// How long a write or sync has been stalled without the disk being the cause.
+    /// How long a write or sync has been stalled while no disk operation was hanging.
     unexplained_wait: Duration,
 }
 
 impl LogStallDetector {
-    /// Adds a sample that was taken [`CHECK_INTERVAL`] after the previous one.
+    /// Adds a sample of the log's progress, and returns the current stall, if any. The sample must
+    /// be taken [`CHECK_INTERVAL`] after the previous one.
     fn check(&mut self, current: LogProgress, timeouts: StallTimeouts) -> Option<LogStall> {
         let previous = std::mem::replace(&mut self.previous, current);
         let is_stuck = |before: Option<u64>, now: Option<u64>| now.is_some() && now == before;
-        let count = |wait: &mut Duration, is_waiting: bool| {
-            *wait = if is_waiting {
-                *wait + CHECK_INTERVAL
-            } else {
-                Duration::ZERO
-            };
-        };
 
-        count(
-            &mut self.write_wait,
-            is_stuck(previous.pending_write, current.pending_write),
-        );
-        count(
-            &mut self.sync_wait,
-            is_stuck(previous.pending_sync, current.pending_sync),
-        );
-        count(
-            &mut self.dispatch_wait,
-            current.pending_dispatch.is_some()
-                && current.pending_dispatch >= previous.pending_dispatch,
-        );
-        count(
-            &mut self.time_at_limit,
-            previous.is_at_limit && current.is_at_limit,
-        );
+        // Find out what has made no progress since the previous sample.
+        let is_write_stuck = is_stuck(previous.pending_write, current.pending_write);
+        let is_sync_stuck = is_stuck(previous.pending_sync, current.pending_sync);
+        let is_dispatch_stuck = current.pending_dispatch.is_some()
+            && current.pending_dispatch >= previous.pending_dispatch;
+        let is_still_at_limit = previous.is_at_limit && current.is_at_limit;
 
-        // A hanging file operation is seen in every sample. An operation that is seen only once is
-        // background work that has completed.
+        extend_or_reset(&mut self.write_wait, is_write_stuck);
+        extend_or_reset(&mut self.sync_wait, is_sync_stuck);
+        extend_or_reset(&mut self.dispatch_wait, is_dispatch_stuck);
+        extend_or_reset(&mut self.time_at_limit, is_still_at_limit);
+
         let is_write_stalled = self.write_wait >= timeouts.write;
         let is_sync_stalled = timeouts
             .sync
             .is_some_and(|timeout| self.sync_wait >= timeout);
+
+        // A stall that the disk does not explain points to a deadlock. The disk may be the cause
+        // only if it is busy in both samples. An operation that is seen only once is background
+        // work that has completed.
         let may_disk_hang = previous.is_disk_busy && current.is_disk_busy;
-        count(
+        extend_or_reset(
             &mut self.unexplained_wait,
             (is_write_stalled || is_sync_stalled) && !may_disk_hang,
         );
@@ -246,6 +237,15 @@ impl LogStallDetector {
             None
         }
     }
+}
+
+/// Adds one [`CHECK_INTERVAL`] to `wait` if the wait continues, and otherwise resets it to zero.
+fn extend_or_reset(wait: &mut Duration, is_waiting: bool) {
+    *wait = if is_waiting {
+        *wait + CHECK_INTERVAL
+    } else {
+        Duration::ZERO
+    };
 }
 
 #[cfg(test)]

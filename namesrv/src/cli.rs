@@ -140,7 +140,7 @@ async fn run(
     let mut interrupt = signal(SignalKind::interrupt())?;
 
     // The KV file stores the name server's key-value config. Check whether its directory is
-    // writable. The result is needed only later, but starting the server consumes `config`.
+    // writable. The check must come first, because starting the server consumes `config`.
     let kv_directory_check = config.kv_config_path.parent().map(storage::check_writable);
     let (name, server) = if only_controller {
         (

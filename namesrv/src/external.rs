@@ -9,9 +9,9 @@ use std::sync::Arc;
 use protocol::body::{ClusterInfo, TopicRouteData};
 use protocol::request_code as request;
 
-/// A function that maps a client's IP address to the broker address that this client must use. It
-/// applies to a single-broker cluster. The function returns `None` if the client can use the
-/// broker's registered address.
+/// In a single-broker cluster, a function that maps a client's IP address to the broker address
+/// that this client must use. The function returns `None` if the client can use the broker's
+/// registered address.
 pub type PublishedAddressFn = Arc<dyn Fn(IpAddr) -> Option<String> + Send + Sync>;
 
 /// Maps a broker's registered address to the address that a client gets. `None` omits the broker.

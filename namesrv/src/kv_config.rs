@@ -112,7 +112,8 @@ impl KvConfigManager {
             .or_default()
             .insert(key.to_owned(), value.to_owned());
 
-        // Tables that are already above the limit may change as long as they do not grow.
+        // Reject a change that exceeds the size limit, unless the tables are already above the
+        // limit and the change does not enlarge them.
         if size(&next) > MAX_BYTES.max(size(&self.entries_by_namespace)) {
             return Err(KvConfigError::Full);
         }

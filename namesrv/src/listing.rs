@@ -16,8 +16,7 @@ use crate::state::NamesrvState;
 
 /// The maximum number of topics that are examined each time the route table is locked.
 const TOPICS_PER_SLICE: usize = 1_024;
-/// If a listing takes longer than this, its connection checks at this interval whether it is
-/// complete.
+/// The interval at which a connection checks whether a slow listing is complete.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The listing for which a connection's current request waits, if any.
@@ -72,11 +71,12 @@ impl PendingListing {
     }
 }
 
-/// Builds a listing, and charges it to `pool` if it is long. Returns `None` if `build` panics, or
-/// if the listing is no longer wanted when its turn comes.
+/// Builds a listing, and charges its memory to `pool` unless the listing is small. Returns `None`
+/// if `build` panics, or if `is_wanted` returns false just before the listing is built.
 ///
-/// Listings are built one at a time, so only one is outside the memory budget. If `pool` has no
-/// room, the listing is dropped and built again later, so that other listings need not wait.
+/// Listings are built one at a time, so at most one listing takes memory that has not been charged
+/// yet. If `pool` has no room, the listing is dropped and built again later, so that other listings
+/// need not wait.
 async fn build_within_budget(
     state: Arc<NamesrvState>,
     pool: &MemoryPool,
@@ -100,7 +100,8 @@ async fn build_within_budget(
             return Some(response);
         }
 
-        // After a wait, the listing is served even if it has grown since the first attempt.
+        // If an earlier attempt has waited for a reservation, serve the listing even if it has
+        // outgrown that reservation.
         let has_waited = reservation.bytes() > 0;
         if has_waited || reservation.try_grow_to(bytes) {
             reservation.resize(bytes);
@@ -108,6 +109,8 @@ async fn build_within_budget(
             return Some(response);
         }
 
+        // The pool has no room. Free this listing and let other listings proceed, then wait for
+        // the memory and build the listing again.
         drop(response);
         drop(listing_guard);
         reservation = pool.reserve(bytes).await;

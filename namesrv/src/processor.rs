@@ -102,8 +102,8 @@ impl RemotingService for NamesrvRequestProcessor {
         request: RemotingRequestView<'_>,
         out: &mut BytesMut,
     ) {
-        // If the connection has paused for a listing, this is the same request again, so only check
-        // whether its response is ready.
+        // A request for a listing is deferred while the listing is built, and is then passed to
+        // this method again. In that case, only check whether the response is ready.
         if connection_state.listing.is_pending() {
             if let Some(reply) = connection_state.listing.poll(connection) {
                 reply.reply_to(&request).encode(out);
@@ -192,9 +192,9 @@ impl NamesrvRequestProcessor {
 
         let namespace = Namespace::new(namespace_name)?;
 
-        // The right name is not always obvious. The name of a retry topic can be qualified in
-        // several ways. Clients also ask for the route of a cluster's name, which must stay
-        // unqualified. So for a route request, prefer the name under which a route exists.
+        // For a route request, prefer a name under which a route exists. There are two reasons: the
+        // name of a retry topic can be qualified in several ways, and clients also ask for the
+        // route of a cluster's name, which must stay unqualified.
         let name_with_route = if command.code == request::GET_ROUTEINFO_BY_TOPIC {
             self.find_name_with_route(&namespace, topic)
         } else {
@@ -726,8 +726,8 @@ impl NamesrvRequestProcessor {
 
     /// Runs `work` on a blocking thread, which also sends the response.
     ///
-    /// Returns the response to send immediately, which is normally `None`. If too many requests are
-    /// already waiting, `work` is not run and the response is `SYSTEM_BUSY`.
+    /// Normally returns `None`. If too many requests are already waiting, does not run `work`, and
+    /// returns a `SYSTEM_BUSY` response for the caller to send.
     fn respond_blocking(
         &self,
         connection: &Arc<Connection>,
@@ -769,10 +769,11 @@ impl NamesrvRequestProcessor {
     }
 }
 
-/// Returns the memory, in bytes, that decoding the body of `request` takes at most.
+/// Returns an upper bound on the memory needed to decode the body of `request`, in bytes.
 fn decoding_bytes(request: &RemotingRequestView<'_>) -> usize {
     if READ_ONLY.contains(&request.header.code) {
-        // These requests need no certificate, and their bodies are ignored.
+        // Read-only requests need no certificate. Their bodies are ignored, so they need no memory
+        // for decoding.
         return 0;
     }
 

@@ -6,8 +6,8 @@
 //! belongs to a cluster; every cluster has a group; every topic has a queue, and only on known
 //! groups. The last invariant holds once [`RouteInfoManager::clean_up_slice`] has no work left.
 //!
-//! The table may have millions of routes. Changes that visit all of them are made in slices, so that
-//! the caller can release its lock in between.
+//! The table may have millions of routes. A change that visits all of them is made in steps, called
+//! *slices*, so that the caller can release its lock in between.
 
 mod queues;
 
@@ -39,7 +39,8 @@ const SELF_TEST_TOPIC: &str = "SELF_TEST_TOPIC";
 const FLAG_UNIT: i32 = 1;
 /// Bit 1 of `TopicSysFlag`: the topic has unit subscriptions.
 const FLAG_UNIT_SUB: i32 = 2;
-/// A slice of a change ends with the topic at which it has visited this many routes.
+/// The number of routes that a large change visits in one *slice*, that is, before the caller can
+/// release its lock. A slice always finishes its last topic, so it may visit more routes.
 pub const ROUTES_PER_SLICE: usize = 4_096;
 
 /// Identifies a connection; newer connections have higher ids.
@@ -102,7 +103,7 @@ struct GroupJoin {
     /// The address that was registered under this broker id before; `None` if the id is new in the
     /// group.
     previous_addr: Option<String>,
-    /// Whether the broker's id is lower than the group's previous minimum.
+    /// Whether the broker's id is lower than the lowest id that the group had before.
     lowers_min_id: bool,
     /// Whether the broker's group has no master, and the broker is the slave with the lowest id.
     /// The topics of such a slave define the group's routes. This is always false for old brokers,
@@ -182,10 +183,10 @@ pub struct BrokerUnregistration {
     pub broker_name: String,
     pub broker_addr: String,
     pub broker_id: i64,
-    /// Set if the broker is unregistered because this connection was closed or silent. If the
-    /// broker has registered through another connection in the meantime, it stays registered.
-    /// Without this check, a broker that reconnects immediately would be missing from the routes
-    /// until its next registration.
+    /// The connection whose closing or silence has caused this unregistration, if any. If the
+    /// broker has since registered through another connection, the broker stays registered. Without
+    /// this check, a broker that reconnects immediately would be missing from the routes until its
+    /// next registration.
     pub observed_connection: Option<ConnectionId>,
 }
 
@@ -302,16 +303,15 @@ impl RouteInfoManager {
         }
         self.check_admission(&registration, &key, options)?;
 
-        // If the group has just lost a broker, the cleanup must not change the routes that this
-        // registration sets.
+        // If the group has just lost a broker, finish the cleanup of its routes first. Otherwise
+        // that cleanup would later change the routes that this registration sets.
         while self.awaits_cleanup(&registration.broker_name) {
             self.clean_up_slice();
         }
 
         // A route holds the queues of one topic in one broker group, and the number of routes is
-        // limited. Count the routes before `join_group`. The reason is that `route_count` derives
-        // the count from the `Arc` references to each group's name, and `join` will hold one more
-        // such reference.
+        // limited. Count the routes before `join_group`, because `route_count` counts the `Arc`
+        // references to each group's name, and `join` will hold one more such reference.
         let free_routes = options.max_routes.saturating_sub(self.route_count());
         let join = self.join_group(&registration);
 
@@ -825,7 +825,8 @@ impl RouteInfoManager {
         self.clean_up_slice();
     }
 
-    /// Updates one slice of the routes of unregistered brokers. Returns whether work is left.
+    /// Continues to update the routes of unregistered brokers, by one slice of about
+    /// [`ROUTES_PER_SLICE`] routes. Returns true if work is left.
     pub fn clean_up_slice(&mut self) -> bool {
         let Some(mut cleanup) = self.cleanups.pop_front() else {
             return false;

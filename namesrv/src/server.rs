@@ -112,8 +112,7 @@ impl NameServer {
         Self::start_as(config, true, None)
     }
 
-    /// Starts a name server for the case that there is a single broker, and clients reach that
-    /// broker through a port mapping.
+    /// Starts a name server for a single broker that clients reach through a port mapping.
     ///
     /// `port` is an additional port that serves all requests. In responses on that port, the
     /// broker's address is replaced by the address that `published` returns for the client.
@@ -291,8 +290,9 @@ fn build_server_config(
     let memory_limit = memory::cgroup::memory_limit();
     let mut memory = memory_limit.map_or(defaults.memory, MemoryBudget::within);
 
-    // If servers identify themselves with certificates, producers and consumers stay unidentified.
-    // Their number follows from the memory limit, unless the administrator has chosen a number.
+    // If servers authenticate with certificates, producers and consumers count as anonymous
+    // clients, so raise the limit on such clients. Derive the limit from the memory limit, unless
+    // the administrator has changed `max_connections`, which then applies alone.
     if tls.checks_peers() {
         let has_default_limit = config.max_connections == NamesrvConfig::default().max_connections;
         let applied_limit = if has_default_limit {

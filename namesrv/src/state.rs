@@ -34,8 +34,9 @@ const READY_WITHOUT_BROKERS: Duration = Duration::from_secs(5);
 
 pub(crate) struct NamesrvState {
     pub(crate) config: ArcSwap<NamesrvConfig>,
-    /// The route table. Its lock is held for one look-up, one registration or one slice of a
-    /// listing or of a change, but not while a response is encoded.
+    /// The route table. Its lock is held for one lookup, for one registration, or for one slice (a
+    /// part of the topics) of a listing or of a large change. The lock is not held while a response
+    /// is encoded.
     pub(crate) routes: RwLock<RouteInfoManager>,
     /// Held during [`Self::change_write_perm`], so that the slices of two changes do not alternate.
     write_perm_lock: Mutex<()>,
@@ -129,7 +130,7 @@ impl NamesrvState {
     }
 
     /// Changes the write permission of all routes of a broker group, and returns the number of the
-    /// group's topics. Blocks.
+    /// group's topics. Blocks the calling thread until all routes are changed.
     pub(crate) fn change_write_perm(&self, broker_name: &str, change: WritePermChange) -> usize {
         let _change_guard = self.write_perm_lock.lock();
         let mut topic_count = 0;
@@ -156,12 +157,15 @@ impl NamesrvState {
         }
 
         // Queue the unregistrations. If the queue is full, apply the remaining unregistrations
-        // right away, so that no dead broker stays in the routes. The task that empties the queue
-        // finishes their cleanup.
-        let overflow: Vec<_> = brokers
-            .into_iter()
-            .filter(|broker| !self.queue_unregistration(broker.clone()))
-            .collect();
+        // right away, so that no dead broker stays in the routes. `run_unregistrations` later
+        // finishes the cleanup of those brokers' routes.
+        let mut overflow = Vec::new();
+        for broker in brokers {
+            let is_queued = self.queue_unregistration(broker.clone());
+            if !is_queued {
+                overflow.push(broker);
+            }
+        }
         if !overflow.is_empty() {
             self.unregister(&overflow);
         }

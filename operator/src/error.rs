@@ -35,9 +35,9 @@ impl Error {
         }
     }
 
-    /// Whether only a person can resolve the error. Not every error for which
-    /// [`Self::is_permanent`] is true needs a person: the API server may stop refusing a request by
-    /// itself, for example when a quota has room again.
+    /// Whether only a person can resolve the error. This is stricter than [`Self::is_permanent`],
+    /// which also covers refusals that can end by themselves, for example when a quota has room
+    /// again.
     pub(crate) fn needs_user(&self) -> bool {
         match self {
             Self::Foreign { .. } | Self::Secret { .. } => true,

@@ -27,7 +27,7 @@ const RENEW_DEADLINE: Duration = Duration::from_secs(10);
 /// The pause between two attempts to take or renew the Lease.
 const RETRY: Duration = Duration::from_secs(2);
 
-/// What a candidate does next.
+/// The next step of a candidate for the Lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LeaderLeaseAction {
     /// Take or renew the Lease. This is allowed if this replica already holds the Lease, if the

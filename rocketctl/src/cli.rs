@@ -218,10 +218,10 @@ fn run_kubectl_plugin(args: &[OsString]) -> ExitCode {
 fn run_rocketctl(args: &[OsString]) -> ExitCode {
     let code = run_arguments(args);
 
-    // The `health` command reports an unhealthy cluster with the exit codes 1 and 2. In that case
-    // the process has already exited. So a failure at this point means that the command itself has
-    // failed, which needs a different exit code. To find out whether the command is `health`, parse
-    // the arguments leniently, because the failure may be a usage error.
+    // A failure of the `health` command needs its own exit code, because the codes 1 and 2 mean
+    // that the cluster is unhealthy. (For an unhealthy cluster, the process has already exited.)
+    // The failure may be a usage error, so parse the arguments leniently to find out whether the
+    // command is `health`.
     let lenient_parser = Cli::command().ignore_errors(true);
     let is_health = |matches: ArgMatches| matches.subcommand_name() == Some("health");
     if code != ExitCode::SUCCESS

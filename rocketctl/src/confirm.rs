@@ -5,7 +5,7 @@ use std::io::IsTerminal as _;
 use anyhow::{Result, ensure};
 use clap::Args;
 
-/// What a command is about to do to messages.
+/// The way in which a command makes messages unavailable to consumers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MessageLoss {
     /// The messages stay stored, but consumers skip them. This is easy to cause by mistake, so a

@@ -162,7 +162,7 @@ const CONTROLLER_KEYS: [&str; 6] = [
     "minInSyncReplicas",
 ];
 
-/// What is known about the old brokers, independent of how they were deployed.
+/// A description of the old brokers that is independent of how they were deployed.
 #[derive(Default)]
 struct LegacyCluster<'a> {
     name: String,

@@ -271,9 +271,9 @@ struct CliProducer<'a> {
     first_queue_index: usize,
     extra_properties: BTreeMap<String, String>,
     sent_count: u64,
-    /// For each status other than `SEND_OK`, the number of messages that were sent with that
-    /// result. The broker has stored these messages anyway, so resending them would create
-    /// duplicates.
+    /// The number of unacknowledged messages, by send status. A message is unacknowledged if its
+    /// status is not `SEND_OK`. The broker has stored these messages anyway, so resending them
+    /// would create duplicates.
     unacknowledged_by_status: BTreeMap<&'static str, u64>,
     route_fetched_at: Instant,
 }
@@ -658,19 +658,19 @@ impl QueueReaders {
         assigned: BTreeMap<MessageQueue, String>,
         events: &mpsc::Sender<CliConsumerEvent>,
     ) {
-        self.tasks.retain(|queue, (address, task)| {
-            let is_still_assigned = assigned.get(queue) == Some(address);
-            if !is_still_assigned {
-                task.abort();
-                // In a consumer group, another member takes over the queue. Without a group, nobody
-                // reads the rest of the queue, so record the queue as failed unless it was read to
-                // its end.
-                if !consumer.has_explicit_group && !self.ended.contains(queue) {
-                    self.failed.insert(queue.clone());
-                }
-            }
-            is_still_assigned
+        let outdated_readers = self.tasks.extract_if(.., |queue, (address, _)| {
+            assigned.get(queue) != Some(&*address)
         });
+        for (queue, (_, task)) in outdated_readers {
+            task.abort();
+
+            // In a consumer group, another member takes over the queue. Without a group, nobody
+            // reads the rest of the queue, so record the queue as failed unless it was read to its
+            // end.
+            if !consumer.has_explicit_group && !self.ended.contains(&queue) {
+                self.failed.insert(queue);
+            }
+        }
 
         for (queue, address) in assigned {
             self.tasks.entry(queue).or_insert_with_key(|queue| {
@@ -700,8 +700,8 @@ impl QueueReaders {
         self.tasks.keys().all(|queue| self.ended.contains(queue))
     }
 
-    /// Fails if any queue was not read to its end. It is not enough that all current readers have
-    /// ended. A queue that was removed from the route has lost its reader, and may still have
+    /// Fails if any queue was not read to its end. This can happen even after all current readers
+    /// have ended: a queue that was removed from the route has lost its reader, but may still have
     /// unread messages.
     fn ensure_all_were_read(&self) -> Result<()> {
         if let Some(queue) = self.failed.first() {
@@ -734,7 +734,7 @@ async fn print_messages(
                 Err(e) if is_forbidden(&e) => return Err(forbidden(&args.topic, e)),
                 Err(e) => {
                     // Normally, retry the assignment at the next tick. Give up only if the command
-                    // is to stop at the end of the queues and has not begun to read.
+                    // should stop at the end of the queues and has not begun to read.
                     let has_no_readers = readers.tasks.is_empty();
                     let has_not_begun = has_no_readers && printed_count == 0;
                     if stops_at_end && has_not_begun {

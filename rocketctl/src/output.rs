@@ -169,7 +169,7 @@ pub(crate) enum Colour {
     Red = 31,
 }
 
-/// The text in a colour, if standard output shows colours.
+/// Returns `text` in the given colour, or unchanged if standard output does not show colours.
 pub(crate) fn coloured(text: &str, colour: Colour) -> String {
     let is_plain = std::env::var_os("NO_COLOR").is_some_and(|v| !v.is_empty())
         || !std::io::stdout().is_terminal();

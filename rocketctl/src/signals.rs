@@ -10,8 +10,8 @@ use tokio::signal::unix::{SignalKind, signal};
 /// code.
 const SIGNAL_EXIT_CODE_BASE: i32 = 128;
 
-/// Installs handlers for SIGTERM and SIGINT at once. The returned future resolves to the first of
-/// these signals that arrives.
+/// Installs handlers for SIGTERM and SIGINT immediately, before the future is polled. The returned
+/// future resolves to the first of these signals that arrives.
 pub(crate) fn stop_signal() -> io::Result<impl Future<Output = SignalKind>> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;

@@ -72,7 +72,7 @@ pub(crate) struct ConvertDledgerArgs {
     accept_loss: bool,
 }
 
-/// Where the log of a member ends.
+/// The end position of a member's log.
 #[derive(Clone, Debug)]
 struct DLedgerLogEnd {
     member_id: String,

@@ -368,7 +368,7 @@ impl SendResponseEncoder {
     }
 }
 
-/// A snapshot of the log's watermarks at the end of an ack epoch.
+/// A snapshot of the log's watermarks at the end of an [ack epoch](PendingSendAckTable::epoch).
 #[derive(Debug)]
 struct EndedEpoch {
     epoch: u64,
@@ -485,8 +485,8 @@ impl PendingSendAckTable {
         Some(ready_ack)
     }
 
-    /// Like [`Self::queue_unless_ready`], for a response created by [`SendAck::with_notifier`], which has no
-    /// connection.
+    /// Like [`Self::queue_unless_ready`], but for a response without a connection. Such a response
+    /// comes from [`SendAck::with_notifier`].
     pub fn queue_detached_unless_ready(
         &self,
         level: SendAckLevel,
@@ -593,9 +593,9 @@ impl PendingSendAckTable {
     /// `watermarks` and `replicated_offset`. The other waiting sends fail with "outcome unknown",
     /// because the group's log may lose their messages.
     ///
-    /// Some sends may have appended their message without having queued their response yet. The
-    /// positions are saved, so that [`Self::mark_unknown_if_epoch_ended`] can later apply the same
-    /// rule to these sends.
+    /// Some sends may have appended their message without having queued their response yet. So
+    /// `watermarks` and `replicated_offset` are saved, and [`Self::mark_unknown_if_epoch_ended`]
+    /// later applies the same rule to these sends.
     ///
     /// Call this before the messages of the waiting sends can be overwritten in the log.
     pub fn begin_epoch(&self, watermarks: CommitLogWatermarks, replicated_offset: u64) {

@@ -2,8 +2,8 @@
 
 use config::broker::BrokerConfig;
 
-/// A connection, with the memory outside the budget that a client can make it take: unfinished TLS
-/// records, frames or HTTP/2 header blocks.
+/// A connection. Its size includes the buffers that a client can fill outside the memory budget:
+/// unfinished TLS records, frames or HTTP/2 header blocks.
 pub(crate) const CONNECTIONS: MemoryPart = MemoryPart::new(64, 100 << 10);
 /// A waiting pull with a long group name and a small filter.
 pub(crate) const WAITING_PULLS: MemoryPart = MemoryPart::new(40, 2 << 10);
@@ -13,7 +13,7 @@ pub(crate) const WAITING_POPS: MemoryPart = MemoryPart::new(32, 8 << 10);
 pub(crate) const POP_BATCHES: MemoryPart = MemoryPart::new(18, 100);
 /// An open transaction.
 pub(crate) const TRANSACTIONS: MemoryPart = MemoryPart::new(6, 120);
-/// A client of lite topics with a long id.
+/// A client that consumes lite topics and has a long client id.
 pub(crate) const LITE_CLIENTS: MemoryPart = MemoryPart::new(6, 2 << 10);
 /// A subscription to a lite topic that has no other subscriber.
 pub(crate) const LITE_SUBSCRIPTIONS: MemoryPart = MemoryPart::new(18, 1 << 10);
@@ -62,8 +62,9 @@ impl MemoryPart {
 /// shared limit does not have its default value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UserCaps {
-    /// The number of connections that are protected from eviction. A broker that is not the master
-    /// opens at most as many links to its master for the user's clients.
+    /// The number of connections that are protected from eviction. On a broker that is not the
+    /// master, this number also limits the connections to the master that forward the user's
+    /// requests.
     pub connections: usize,
     /// The number of waiting pulls.
     pub waiting_pulls: usize,
@@ -91,6 +92,7 @@ impl UserCaps {
         let capacity = |part: MemoryPart| part.capacity(memory_limit);
         let defaults = BrokerConfig::default();
 
+        // A cap applies only while its configuration key, if it has one, is left at the default.
         Self {
             connections: if config.max_connections == defaults.max_connections {
                 capacity(CONNECTIONS)

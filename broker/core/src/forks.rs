@@ -135,9 +135,9 @@ pub(crate) enum ForkRow {
     },
     /// The reader has crossed this fork and all earlier ones.
     Crossed { reader: QueueReader, fork: ForkId },
-    /// The consumer group has not crossed any fork, although its first committed offset is past the
-    /// queue's end offset at a fork. The committed offset may come from lost messages, so it does
-    /// not prove a crossing.
+    /// The consumer group's first committed offset is past the queue's end offset at a fork. That
+    /// offset may come from lost messages, so it does not prove a crossing, and the group counts as
+    /// having crossed no fork.
     Unproven { group: QueueReader },
 }
 
@@ -294,7 +294,7 @@ impl Tables {
             }
             // A committed offset past a fork normally proves that the group has crossed the fork.
             // But this group's offset is its first commit, and may come from lost messages. The
-            // value `None` marks the group's offset as no proof.
+            // value `None` records that the offset proves nothing.
             ForkRow::Unproven { group } => self.group_crossings.insert(group, None),
         }
     }
@@ -451,11 +451,12 @@ impl ForkTable {
             .filter(|fork| is_relevant(fork.id.position))
             .filter_map(|fork| fork.end(&group.topic, group.queue_id));
 
-        // A committed offset past a fork's end offset proves a crossing. The reason is that only an
-        // offset reset, or a consumer that has crossed the fork, can move the offset there. The
-        // exception is a group's first commit, whose offset may come from lost messages. The group
-        // is then marked as *unproven*. An unproven or missing commit counts as offset 0, which is
-        // past no fork.
+        // A committed offset past a fork's end offset proves a crossing, unless it is the group's
+        // first commit. Later on, only an offset reset or a consumer that has crossed the fork can
+        // move the offset there. But a first commit may come from lost messages, so its group is
+        // marked as *unproven*.
+        //
+        // An unproven or missing commit counts as offset 0, which is not past any fork.
         let trusted_commit = if tables.is_unproven(group) {
             0
         } else {

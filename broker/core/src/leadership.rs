@@ -11,6 +11,7 @@ use store::{TIMER_TOPIC, TimerDeliveryProgress};
 
 use crate::node::role::{MasterAddress, ReplicaRole, RoleState};
 use crate::state::BrokerState;
+use crate::state_log::DelayProgress;
 
 /// Changes the role of one broker. Only [`Self::prepare`] may block.
 #[derive(Clone, Copy)]
@@ -20,7 +21,7 @@ pub struct Leadership<'a>(&'a BrokerState);
 #[must_use]
 pub struct PromotionToken(());
 
-/// What a master becomes when it steps down.
+/// The role that a master takes when it steps down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RoleAfterStepDown {
     /// The master becomes a slave with this broker id. If the broker was not master, its role does
@@ -44,32 +45,16 @@ impl<'a> Leadership<'a> {
     pub fn prepare(self) -> PromotionToken {
         let broker = self.0;
 
-        // The log may have been truncated since this broker was last the master. So from now on,
-        // every send that is left from that time gets the response "outcome unknown".
+        // The log may have been truncated since this broker was last the master. So any send
+        // request that is still unanswered from that time now gets the response "outcome unknown".
         broker.pending_send_acks.forget_ended_epoch();
 
         // `begin_writing` runs the closure after the remaining records are applied, and before this
         // broker becomes the writer.
         broker.state_log.begin_writing(|| {
             broker.store.record_promotion();
-            broker.schedule.correct_offsets();
-            broker.timers.correct_offset();
-            broker.metadata.offsets.clamp_to_queue_ends(
-                |topic, queue_id| broker.store.cached_end_offset(topic, queue_id),
-                |topic, highest_offset| broker.state_log.continue_lite_queue(topic, highest_offset),
-            );
-
-            // The closure returns how far the delivery of delayed messages has progressed. The
-            // state log continues from there.
-            let mut progress = broker.schedule.delivery_progress();
-            let has_no_timer_messages = broker.store.max_offset(TIMER_TOPIC, 0) == 0;
-            if has_no_timer_messages {
-                // The timer progress is stored both in files and in the state log. The state log
-                // overrides the files, but only once it has a timer progress. Normally it gets one
-                // only when the first delivery ends, so give it the initial progress now.
-                progress.timers = Some(TimerDeliveryProgress::default());
-            }
-            progress
+            self.clamp_offsets_to_queue_ends();
+            self.initial_delivery_progress()
         });
 
         if broker.node.elects_master() {
@@ -78,6 +63,38 @@ impl<'a> Leadership<'a> {
             broker.state_log.log_detached_metadata();
         }
         PromotionToken(())
+    }
+
+    /// Corrects the offsets of delay levels, timers and consumers that are past the end of their
+    /// queues.
+    fn clamp_offsets_to_queue_ends(self) {
+        let broker = self.0;
+        broker.schedule.correct_offsets();
+        broker.timers.correct_offset();
+        broker.metadata.offsets.clamp_to_queue_ends(
+            |topic, queue_id| broker.store.cached_end_offset(topic, queue_id),
+            |topic, highest_offset| broker.state_log.continue_lite_queue(topic, highest_offset),
+        );
+    }
+
+    /// Returns the delivery progress of delayed messages with which the new master's state log
+    /// starts.
+    fn initial_delivery_progress(self) -> DelayProgress {
+        let broker = self.0;
+        let mut progress = broker.schedule.delivery_progress();
+
+        // The progress of timers is stored both in files and in the state log. The state log
+        // overrides the files only if it has a value, so it should have one before the first timer
+        // message is delivered.
+        //
+        // That value is known here only if the timer topic has never been used: it is the default,
+        // which says that nothing has been delivered. For a used topic, the default could cause
+        // redeliveries, so the timer worker reports the actual progress instead.
+        let is_timer_topic_unused = broker.store.max_offset(TIMER_TOPIC, 0) == 0;
+        if is_timer_topic_unused {
+            progress.timers = Some(TimerDeliveryProgress::default());
+        }
+        progress
     }
 
     /// Makes the broker master in `term`. The term is 0 if the brokers have fixed roles.

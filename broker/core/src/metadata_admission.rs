@@ -99,8 +99,8 @@ impl BrokerState {
         self.admit_growth_of_offsets(user, topic, new_blocks)
     }
 
-    /// Checks that `user` has room for the offsets that the groups of a topic will have in these new
-    /// extra blocks of queues.
+    /// When a topic gets new extra blocks of queues, each of its groups will store more offsets.
+    /// Checks that `user` has room for these offsets.
     fn admit_growth_of_offsets(
         &self,
         user: &str,
@@ -148,6 +148,7 @@ impl BrokerState {
             return Ok(());
         }
 
+        // Reserve room for the retry topic only once for each pair of group and topic.
         let pair = format!("{group}{PAIR_SEPARATOR}{topic}");
         if shares.expected_retry_topics.lock().contains(&pair) {
             return Ok(());
@@ -184,7 +185,8 @@ impl BrokerState {
             return Ok(());
         }
 
-        // A group that exists only implicitly is stored together with its first pair.
+        // Forbidding a topic also stores the group, if the group has existed only implicitly so
+        // far.
         self.admit_group(Some(user), group)?;
 
         let shares = &self.metadata.shares.forbidden_pairs;
@@ -222,7 +224,7 @@ impl BrokerState {
     }
 
     /// Returns the settings of a consumer group. A missing group is created if the configuration
-    /// allows that, and fails only if `user` has no room for it.
+    /// allows that. Fails only if `user` has no room for the new group.
     #[inline]
     pub fn find_or_create_group(
         &self,
@@ -310,7 +312,8 @@ impl BrokerState {
         shares.admit(user, [queue], creation, self.light_queue_usage())
     }
 
-    /// Returns the room of deleted entries to their users. Call this every few seconds.
+    /// Releases the charges for deleted entries, such as topics and offsets, so that their users
+    /// have room again. Call this every few seconds.
     pub fn release_metadata_shares(&self) {
         let metadata = &self.metadata;
         let shares = &metadata.shares;
@@ -319,14 +322,7 @@ impl BrokerState {
         shares.topics.release(self.topic_usage(), has_topic);
         self.release_group_topic_shares();
 
-        let has_block = |name: &str| {
-            name.rsplit_once(PAIR_SEPARATOR)
-                .is_some_and(|(topic, block)| {
-                    block
-                        .parse::<usize>()
-                        .is_ok_and(|block| block < self.extra_queue_blocks_of(topic))
-                })
-        };
+        let has_block = |name: &str| self.has_charged_queue_block(name);
         shares
             .queue_blocks
             .release(self.queue_block_usage(), has_block);
@@ -352,14 +348,33 @@ impl BrokerState {
             .light_queues
             .release(self.light_queue_usage(), has_queue);
 
+        self.release_offset_shares();
+    }
+
+    /// Whether the extra block of queues that a charge names still exists. `name` consists of a
+    /// topic and a block number.
+    fn has_charged_queue_block(&self, name: &str) -> bool {
+        let Some((topic, block)) = name.rsplit_once(PAIR_SEPARATOR) else {
+            return false;
+        };
+        block
+            .parse::<usize>()
+            .is_ok_and(|block| block < self.extra_queue_blocks_of(topic))
+    }
+
+    /// Releases the charges for consumer offsets that no longer exist, both on topics and on light
+    /// queues.
+    fn release_offset_shares(&self) {
+        let offsets = &self.metadata.offsets;
         if self.node.config().has_access_control() {
-            metadata.offsets.recount_queue_blocks();
+            offsets.recount_queue_blocks();
         }
+
         let has_offsets = |name: &str| {
-            parse_offset_charge_name(name).is_some_and(|(group, topic, block)| {
-                metadata.offsets.contains(group, topic)
-                    && block <= metadata.offsets.extra_blocks_per_pair(topic)
-            })
+            let Some((group, topic, block)) = parse_offset_charge_name(name) else {
+                return false;
+            };
+            offsets.contains(group, topic) && block <= offsets.extra_blocks_per_pair(topic)
         };
         for is_for_light_queues in [false, true] {
             let (table, usage) = self.offset_table(&self.node.config(), is_for_light_queues);
@@ -379,7 +394,8 @@ impl BrokerState {
                 })
         });
 
-        // A charge has the name of a topic, or of the pair whose pop retry topic it is for.
+        // A charge is named after its topic. The charge for a pop retry topic is instead named
+        // after the group and the popped topic.
         let exists = |name: &str| match name.rsplit_once(PAIR_SEPARATOR) {
             Some((group, topic)) => {
                 let is_expected = shares.expected_retry_topics.lock().contains(name);

@@ -30,8 +30,8 @@ pub trait Service: Send {
     fn finish(&mut self) {}
 }
 
-/// When the next step of a service should run. A wake-up makes the step run earlier, unless the
-/// service has returned [`Self::Retry`].
+/// The time at which the next step of a service should run. A wake-up makes the step run earlier,
+/// unless the service has returned [`Self::Retry`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NextStep {
     /// At once.

@@ -1,7 +1,7 @@
-//! Lets all callers that wait for a flush share one.
+//! Lets concurrent callers share a single flush.
 //!
-//! A caller makes its changes, and then [joins](SharedFlush::join) the next flush. A flush takes
-//! its waiters before it begins, so it covers the changes of all of them. A caller therefore waits
+//! A caller makes its changes, and then [joins](SharedFlush::join) the next flush. A flush collects
+//! its waiters before it begins, so it covers the changes of every waiter. A caller therefore waits
 //! for at most two flushes, the running one and its own, however many other callers there are.
 
 use runtime::sync::Mutex;
@@ -24,8 +24,8 @@ impl<T: Clone> SharedFlush<T> {
         }
     }
 
-    /// Adds a waiter to the next flush. Returns true for the first waiter of that flush, whose
-    /// caller must have a thread call [`Self::run`].
+    /// Adds a waiter to the next flush. Returns true if this is the first waiter of that flush. The
+    /// caller must then arrange for a thread to call [`Self::run`].
     #[must_use]
     pub(crate) fn join(&self, waiter: oneshot::Sender<T>) -> bool {
         let mut waiters = self.waiters.lock();

@@ -66,8 +66,8 @@ pub const QUEUE_LOADERS: usize = 8;
 /// The number of threads in [`SlowRequestResourcePools::table_scans`]. Each thread may need a whole
 /// CPU core, and memory for a copy of a table.
 const TABLE_SCANNERS: usize = 2;
-/// Maximum number of running and waiting tasks in a [`BlockingPool`]. Further tasks are rejected as
-/// overload, except as [`GUARANTEED_BLOCKING_TASKS`] allows.
+/// Maximum number of running and waiting tasks in a [`BlockingPool`]. A further task is rejected as
+/// overload, unless its user has fewer than [`GUARANTEED_BLOCKING_TASKS`] tasks.
 const MAX_BLOCKING_TASKS: usize = 10_000;
 /// A user may always have this many tasks in a [`BlockingPool`], even if other users have filled
 /// the pool. The same holds for the broker's own tasks.
@@ -88,7 +88,7 @@ pub struct CommitLogEndSnapshot {
     phy_offset: u64,
 }
 
-/// How durable a change of topics, groups or users must be before the broker responds.
+/// The durability that a change of topics, groups or users must reach before the broker responds.
 #[derive(Clone, Copy, Debug)]
 pub enum MetadataAckLevel {
     /// Appended to this broker's log.
@@ -508,9 +508,11 @@ impl BrokerState {
         state
     }
 
-    /// Returns the client with which the requests of the owner of `memory` are forwarded to other
-    /// masters. Each ordinary user has a client of its own, because a master stops reading from a
-    /// connection whose user has used up its share of the memory.
+    /// Returns the client that forwards a user's requests to other masters. `memory` is that user's
+    /// share of the memory budget.
+    ///
+    /// Each ordinary user has a separate client, because a master stops reading from a connection
+    /// once the connection's user has used up its share of the memory.
     pub fn other_masters_client_for(&self, memory: &MemoryBudget) -> RemotingClient {
         let Some(user) = &memory.user else {
             return self.other_masters_client.clone();
@@ -608,8 +610,8 @@ impl BrokerState {
         self.publish_metadata_for(None, level).await
     }
 
-    /// Like [`Self::publish_metadata`], but the wait counts toward the share that `user` has of the
-    /// threads for administrative requests.
+    /// Like [`Self::publish_metadata`], but charges the wait to `user`. Each user may occupy only a
+    /// share of the threads for administrative requests.
     ///
     /// # Errors
     ///
@@ -623,19 +625,12 @@ impl BrokerState {
         let (sender, receiver) = oneshot::channel();
         match level {
             // Sends and heartbeats use this level. They must not wait for administrative requests,
-            // so the task does not run in the pool `admin_requests`.
+            // so the task does not run in the pool `admin_requests`. Concurrent callers share one
+            // flush, which the first of them starts.
             MetadataAckLevel::Appended => {
                 let is_first_waiter = self.metadata_flush.join(sender);
                 if is_first_waiter {
-                    runtime::task::spawn_blocking(move || {
-                        let flush = || {
-                            state
-                                .state_log
-                                .flush_metadata()
-                                .map_err(DurabilityWaitError::from)
-                        };
-                        state.metadata_flush.run(flush);
-                    });
+                    runtime::task::spawn_blocking(move || state.run_shared_metadata_flush());
                 }
             }
             MetadataAckLevel::Durable(before) => {
@@ -652,6 +647,16 @@ impl BrokerState {
             .unwrap_or(Err(DurabilityWaitError::Unconfirmed));
         self.node.registrar.wait_up_to_date().await;
         end
+    }
+
+    /// Appends the pending changes of topics, groups and users, and sends the result to all callers
+    /// that have joined `metadata_flush`. Blocks.
+    fn run_shared_metadata_flush(&self) {
+        self.metadata_flush.run(|| {
+            self.state_log
+                .flush_metadata()
+                .map_err(DurabilityWaitError::from)
+        });
     }
 
     /// Deletes a topic together with its leases, offsets, statistics and waiting messages. Call
@@ -827,9 +832,9 @@ impl BrokerState {
     ) -> (SendAckLevel, i32) {
         let (level, code) = self.ack_level(config, no_wait, end);
 
-        // Only controller mode adjusts the ack level. In that mode, a send normally waits for the
-        // slaves. The exception is an asynchronous master: if `is_referenced` is false, it may
-        // respond before the record is replicated and visible.
+        // Only controller mode adjusts the ack level. In that mode, a send waits for the slaves,
+        // unless the master is asynchronous and `is_referenced` is false. Such a master may respond
+        // before the record is replicated and visible.
         match level {
             _ if !config.enable_controller_mode => (level, code),
             SendAckLevel::Flushed => (SendAckLevel::FlushedReplicated, code),

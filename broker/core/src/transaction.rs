@@ -16,19 +16,19 @@ use runtime::sync::{Condvar, Mutex};
 
 use crate::service::ServiceWakeupSignal;
 
-/// The number of half messages before the first open half message whose states stay in the table.
+/// The table keeps the states of this many half messages before the first open one.
 const RETAINED_STATES: i64 = 1 << 20;
-/// The number of half messages before the first open one for which the table knows every commit and
-/// rollback. The table also keeps older states ([`RETAINED_STATES`]), but uses them only to look up
-/// the original of a copied half message.
+/// The table knows every commit and rollback of this many half messages before the first open one.
+/// The table also keeps older states ([`RETAINED_STATES`]), but uses them only to look up the
+/// original of a copied half message.
 const AUTHORITATIVE_STATES: i64 = RETAINED_STATES / 2;
 /// A half message is *distant* if it lies more than this many messages before the end of the half
 /// queue. The table may drop the state of a distant message while it still has the states of that
 /// message's copies.
 const DISTANT_MESSAGE_GAP: i64 = RETAINED_STATES / 4;
 /// Maximum number of [`HalfMessageTableInner::half_op_checkpoints`]. When the list is full, a new
-/// checkpoint replaces the newest one. Losing a checkpoint is harmless: it only delays the next
-/// offset commit for the op queue.
+/// checkpoint replaces the newest one. Losing a checkpoint is harmless: the consumer offset in the
+/// op queue only advances later.
 const MAX_CHECKPOINTS: usize = 1_024;
 const STATES_PER_WORD: i64 = 32;
 /// A mask with the lower bit of each two-bit state in a word.
@@ -37,8 +37,7 @@ const LOW_BITS: u64 = u64::MAX / 3;
 /// The state of a half message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HalfMessageState {
-    /// The producer has not committed or rolled back the message yet, or it has done so but the
-    /// table does not know.
+    /// As far as the table knows, the producer has neither committed nor rolled back the message.
     Open = 0,
     /// Committed or rolled back.
     Finished = 1,
@@ -175,9 +174,9 @@ pub struct HalfMessageTableLoader {
 }
 
 impl HalfMessageTableLoader {
-    /// Starts loading at `begin`, the committed consumer offsets of the half queue and the op
-    /// queue. All half messages below `begin.half` are finished or abandoned. `end` is the end of
-    /// the half queue.
+    /// Starts loading at `begin`, the stored consumer offsets of the half queue and the op queue.
+    /// All half messages below `begin.half` are finished or abandoned. `end` is the end of the half
+    /// queue.
     ///
     /// The caller must then apply every op message that was appended to the log after the half
     /// message at `begin.half`.
@@ -262,8 +261,7 @@ pub struct TransactionQueueEnds {
     pub commit_log: u64,
 }
 
-/// The offsets in the half queue and the op queue that the consumer group CID_RMQ_SYS_TRANS
-/// commits.
+/// The consumer offsets of the group CID_RMQ_SYS_TRANS in the half queue and the op queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TransactionConsumerOffsets {
     pub half: i64,
@@ -281,12 +279,12 @@ struct HalfMessageTableInner {
     half_states: HalfMessageStateBitmap,
     /// The value of `first_unresolved_offset` at the last call of [`HalfMessageTable::advance`].
     previous_unresolved_offset: i64,
-    /// A pair of the next half queue offset to commit and a log position. The offset may be
-    /// committed only once the log is durable up to that position. The op messages for all half
-    /// messages below the offset lie before that position.
+    /// The next consumer offset for the half queue, paired with a log position. The op messages of
+    /// all half messages below the offset lie before that position. So the offset may be stored
+    /// only once the log is durable up to there.
     pending_offset_commit: Option<(i64, u64)>,
-    /// Pairs of offsets `(half, op)`: all op messages below `op` refer to half messages below
-    /// `half`.
+    /// The *checkpoints*, oldest first. Each is a pair `(half, op)` of earlier end offsets of the
+    /// half queue and the op queue. All op messages below `op` refer to half messages below `half`.
     half_op_checkpoints: VecDeque<(i64, i64)>,
     committed_offsets: TransactionConsumerOffsets,
     /// Set if retention wants to delete the log before this position. The open half messages in
@@ -295,9 +293,11 @@ struct HalfMessageTableInner {
 }
 
 impl HalfMessageTableInner {
-    /// Records the current ends of both queues. Once the half queue is committed up to `half_end`,
-    /// the op queue may be committed up to `op_end`. If the list of checkpoints is full, replaces
-    /// the newest one.
+    /// Records a *checkpoint*: the current end offsets of the half queue and the op queue. Once the
+    /// consumer offset in the half queue has reached `half_end`, the consumer offset in the op
+    /// queue may advance to `op_end`.
+    ///
+    /// If the list of checkpoints is full, the new checkpoint replaces the newest one.
     fn record_checkpoint(&mut self, half_end: i64, op_end: i64) {
         if self.half_op_checkpoints.back() == Some(&(half_end, op_end)) {
             return;
@@ -308,8 +308,9 @@ impl HalfMessageTableInner {
         self.half_op_checkpoints.push_back((half_end, op_end));
     }
 
-    /// Returns the op queue offset that may be committed once the half queue is committed up to
-    /// `half_offset`. Removes the checkpoints up to `half_offset`.
+    /// Returns how far the consumer offset in the op queue may advance, given that the consumer
+    /// offset in the half queue is `half_offset`. Removes the
+    /// [checkpoints](Self::record_checkpoint) that `half_offset` has reached.
     fn take_committable_op_offset(&mut self, half_offset: i64) -> i64 {
         let mut op_offset = self.committed_offsets.op;
         while let Some((_, checkpoint_op)) = self
@@ -358,8 +359,8 @@ impl HalfMessageTableInner {
     }
 
     /// Restores the earlier state of a half message. If the message becomes open again, this also
-    /// lowers the half queue offsets that are about to be committed, so that no committed offset
-    /// skips the message.
+    /// lowers the upcoming consumer offsets for the half queue, so that none of them skips the
+    /// message.
     fn restore_state(&mut self, offset: i64, half_state: HalfMessageState) {
         self.half_states.set(offset, half_state);
         if half_state == HalfMessageState::Open
@@ -600,21 +601,22 @@ impl HalfMessageTable {
         open_count
     }
 
-    /// Returns new consumer offsets to commit for the half queue and the op queue, or `None` if the
-    /// offsets have not changed. Call this periodically. `ends` are the ends of both queues and of
-    /// the commit log, read just before the call. `durable_position` is the position up to which
-    /// the commit log is durable.
+    /// Returns new consumer offsets for the half queue and the op queue, or `None` if the offsets
+    /// have not changed. Call this periodically. `ends` are the ends of both queues and of the
+    /// commit log, read just before the call. `durable_position` is the position up to which the
+    /// commit log is durable.
     ///
-    /// An op message records that a half message is resolved. The half queue may be committed up to
-    /// its first unresolved message, but only once the op messages of all earlier half messages are
-    /// durable. So an offset passes through three steps, each in a different call:
+    /// An op message records that a half message is resolved. The consumer offset in the half queue
+    /// may advance to the first unresolved message, but only once the op messages of all earlier
+    /// half messages are durable. So an offset passes through three steps, each in a different
+    /// call:
     ///
     /// 1. Note the offset of the first unresolved half message.
-    /// 2. Make that offset the pending commit, and store the current end of the log with it. The op
-    ///    messages of all earlier half messages lie before that end.
+    /// 2. Make that offset the *pending* offset, and store the current end of the log with it. The
+    ///   op messages of all earlier half messages lie before that end.
     /// 3. Return the offset, once the log is durable up to the stored end.
     ///
-    /// As a result, each half message below a committed offset has its op message in the log. That
+    /// As a result, each half message below a returned offset has its op message in the log. That
     /// also holds after a power failure, and on a slave that has copied the offsets.
     pub fn advance(
         &self,
@@ -629,13 +631,13 @@ impl HalfMessageTable {
         // Each call performs all three steps, for different offsets. The steps run in reverse
         // order, so that an offset advances by only one step per call.
         //
-        // Step 3: take the pending commit if its op messages are durable by now.
+        // Step 3: take the pending offset if its op messages are durable by now.
         let durable_commit = table
             .pending_offset_commit
             .take_if(|(_, log_end)| *log_end <= durable_position);
 
-        // Step 2: the offset that the previous call noted becomes the pending commit, unless an
-        // earlier commit is still pending.
+        // Step 2: the offset that the previous call noted becomes pending, unless an earlier offset
+        // is still pending.
         if table.pending_offset_commit.is_none() {
             table.pending_offset_commit = Some((table.previous_unresolved_offset, ends.commit_log));
         }
@@ -645,8 +647,8 @@ impl HalfMessageTable {
         table.previous_unresolved_offset = table.first_unresolved_offset;
 
         // The op queue's offset is derived from the half queue's offset through *checkpoints*. A
-        // checkpoint pairs the current ends of both queues. Once the half queue is committed up to
-        // the first value of a pair, the op queue may be committed up to the second value.
+        // checkpoint pairs the current ends of both queues. Once the half queue's offset has
+        // reached the first value of a pair, the op queue's offset may advance to the second value.
         table.record_checkpoint(ends.half_queue, ends.op_queue);
 
         let (half_offset, _) = durable_commit?;

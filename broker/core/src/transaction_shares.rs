@@ -1,9 +1,10 @@
-//! Remembers which ordinary user has begun each open transaction, and gives each user a share of
-//! them. The copies that the checks store are charged to the user's quota.
+//! Remembers which ordinary user has begun each open transaction, and limits how many open
+//! transactions each user may have. When the broker *checks* a transaction, it asks the producer
+//! for a decision and stores a copy of the half message. That copy is charged to the user's quota.
 //!
-//! A round of checks visits only the oldest transactions of each user at first. The user's other
-//! transactions are *surplus*, and get the time that is left until the next round. This limits how
-//! long one user can delay the checks of others.
+//! A round of checks begins with the oldest transactions of each user. The user's other
+//! transactions are *surplus*: they are checked only in the time that is left until the next round.
+//! This limits how long one user can delay the checks of others.
 //!
 //! The log does not record the user, so a new master counts only the transactions that begin after
 //! it has taken over. A transaction is identified by the offset of its original half message.
@@ -18,16 +19,16 @@ use runtime::sync::Mutex;
 use crate::quota::QuotaLimiter;
 use crate::shared_limit::{SharePermit, SharedLimit};
 
-/// The number of open transactions of all ordinary users together. Tracking this many takes about
-/// 60 MB, and asking their producers takes at least 100 s.
+/// The maximum number of open transactions of all ordinary users together. Tracking this many takes
+/// about 60 MB, and asking their producers takes at least 100 s.
 const MAX_OPEN_TRANSACTIONS: usize = 500_000;
 /// A half message counts as one more transaction for each multiple of this size, because each check
 /// copies the message.
 const BYTES_PER_TRANSACTION: usize = 16 << 10;
-/// The number of one user's transactions that are not surplus. Asking their producers takes about
-/// 1 s.
+/// How many of each user's oldest transactions are checked with priority. Asking their producers
+/// takes about 1 s.
 const MAX_PRIORITY_TRANSACTIONS: usize = 5_000;
-/// The number of transactions that a scan of all transactions visits under one lock.
+/// A scan of all transactions releases the lock each time it has visited this many.
 const TRANSACTIONS_PER_LOCK: usize = 256;
 
 struct OpenTransaction {
@@ -61,13 +62,14 @@ impl TransactionShares {
         &self.limit
     }
 
-    /// Replaces the number of each user's transactions that are not surplus, so that a test can
-    /// exceed it.
+    /// Sets how many of each user's transactions are checked with priority, so that a test can
+    /// exceed that number.
     pub fn set_priority_limit(&self, count: usize) {
         self.priority_limit.store(count, Ordering::Relaxed);
     }
 
-    /// Takes room for a half message of `bytes`. Returns `None` if the user has used up its share.
+    /// Reserves room in the user's share for a half message whose size is `bytes`. Returns `None`
+    /// if the share is used up.
     pub fn reserve(&self, user: &Arc<str>, bytes: usize) -> Option<SharePermit> {
         self.limit
             .try_take(Some(user), 1 + bytes / BYTES_PER_TRANSACTION)

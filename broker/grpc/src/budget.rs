@@ -27,7 +27,8 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use crate::open_calls::OpenCalls;
 
-/// A value that a protected connection holds until it ends, such as a permit of its user.
+/// A value, such as a user's permit, that a connection holds until it ends. The value marks the
+/// connection as protected from eviction.
 pub type GrpcConnectionProtection = Box<dyn Send + Sync>;
 
 /// The HTTP/2 flow-control window of one call: the bytes a client may send before they are read.
@@ -50,9 +51,10 @@ const OVERDRAFT_PAUSE: Duration = Duration::from_millis(20);
 /// The memory accounting that all calls of one connection share.
 pub(crate) struct ConnectionBudget {
     whole_memory: MemoryBudget,
-    /// The share that all connections use until they have authenticated.
+    /// The share of the memory budget that all unauthenticated connections use together.
     stranger_memory: Arc<MemoryBudget>,
-    /// The share of the first user who has made a call on the connection, if that user has one.
+    /// The share of the memory budget to which this connection is charged. It is the share of the
+    /// first caller on the connection who has one.
     pub(crate) user_memory: OnceLock<Arc<MemoryBudget>>,
     /// Size limit for one request message.
     pub(crate) max_request_bytes: usize,
@@ -63,7 +65,7 @@ pub(crate) struct ConnectionBudget {
     pub(crate) open_calls: Arc<OpenCalls>,
     /// Whether any call of the connection has passed authentication.
     is_authenticated: AtomicBool,
-    /// Tells the event loop whose time the connection's task uses.
+    /// The share of the event loop's time to which the connection's task is charged.
     pub(crate) time_share: TimeShareCell,
     /// Set once the connection may no longer be evicted.
     pub(crate) protection: OnceLock<GrpcConnectionProtection>,
@@ -104,13 +106,14 @@ impl ConnectionBudget {
         self.time_share.set(self.memory().time_share);
     }
 
-    /// Whether there is memory for a new call, which has already been charged.
+    /// Whether there is memory for a new call. The call must already be charged to `open_calls`.
     pub(crate) fn admits_call(&self) -> bool {
         if self.open_calls.is_free() {
             return true;
         }
 
-        // The rest of the pool is left for the calls that were already admitted.
+        // Refuse new calls once the pool is under pressure. That leaves the rest of the pool for
+        // the calls that were already admitted.
         let pool = self.open_call_pool();
         !pool.is_under_pressure() && self.open_calls.try_reserve(pool)
     }
@@ -285,8 +288,9 @@ struct ResponseTracker {
     /// The part of the current chunk that has not been handed to HTTP/2 yet.
     chunk_remainder: Bytes,
     backpressure_sleep: Option<Pin<Box<Sleep>>>,
-    /// Whether only the trailers follow the current chunk. They need no memory, and a pause before
-    /// them would hide a stalled peer.
+    /// Whether the current chunk is the last one, so that only the trailers follow. The response
+    /// does not pause before the trailers, because they need no memory, and a pause would hide a
+    /// stalled peer.
     is_fully_charged: bool,
 }
 

@@ -1,10 +1,12 @@
 //! Counts the *control frames* in the input of a connection, which are `SETTINGS` and `GOAWAY`.
 //!
-//! These frames apply to all open calls of their connection, so their cost does not depend on their
-//! size. HTTP/2 handles all frames of one read without a pause, and has no limit of its own.
+//! These frames apply to all open calls of their connection, so even a short frame can be
+//! expensive. The HTTP/2 library handles all frames of one read without a pause, and does not limit
+//! their number.
 //!
-//! This module also counts *filler*, which is padding and frames of unknown types. Filler takes room
-//! in the read buffers that unread `DATA` frames keep alive, but flow control does not limit it.
+//! This module also counts *filler*, which is padding and frames of unknown types. Unread `DATA`
+//! frames keep their read buffers alive, including any filler in those buffers. Flow control does
+//! not limit that filler.
 
 /// The maximum number of control frames in one read. Clients send a few during the handshake and
 /// the shutdown, and otherwise at most one per round trip.
@@ -35,7 +37,7 @@ const PADDED: u8 = 8;
 
 /// Follows the frame boundaries in the input of one connection, without looking at payloads.
 pub(crate) struct ControlFrameCounter {
-    /// The number of input bytes before the next byte of a prefix.
+    /// The number of input bytes to skip before the prefix of the next frame header begins.
     skip_bytes: usize,
     /// The next prefix, of which the first `prefix_len` bytes have arrived.
     prefix: [u8; PREFIX_BYTES],

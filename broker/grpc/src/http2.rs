@@ -99,8 +99,8 @@ pub(crate) fn release(body: &mut RecvStream, bytes: usize) {
     debug_assert!(result.is_ok(), "more bytes were released than received");
 }
 
-/// Sends a response. The next frame of the body is produced only after the client's flow-control
-/// window has had room for the start of the previous frame.
+/// Sends a response. Each data frame waits until the client's flow-control window has room for at
+/// least one byte. Only then is the next frame of the body produced.
 ///
 /// # Errors
 ///
@@ -132,6 +132,7 @@ where
 
         match frame.into_data() {
             Ok(data) => {
+                // Room for one byte is enough, because `h2` buffers the rest of the frame.
                 stream.reserve_capacity(1);
                 poll_fn(|cx| poll_window(&mut stream, cx)).await?;
                 stream.send_data(data, false)?;

@@ -1,8 +1,9 @@
-//! Charges the memory budget for calls that cannot end until their client acts.
+//! Charges the memory budget for calls that are waiting for their client to send or read data.
 //!
 //! A connection can have thousands of calls, and each takes memory however small its messages are.
 //! So a call holds a [`CallCharge`] while its request is incomplete or is being refused, and until
-//! its response is written. While the broker serves a call, the limits of that work apply instead.
+//! its response is written. While the broker is serving a call, the broker's own limits for that
+//! kind of request apply instead.
 //!
 //! The charges of a connection are summed up in [`OpenCalls`]. A small sum is free, and a larger
 //! one is reserved in a memory pool. If the pool is under pressure, the connection's new calls are
@@ -83,7 +84,8 @@ impl OpenCalls {
         B: Body,
     {
         // A failed call has no body, and HTTP/2 keeps only its headers. So the charge is tied to a
-        // header. That header is marked as sensitive, or the compression table would keep it.
+        // header. That header is marked as sensitive, because the header compression table would
+        // otherwise keep it alive.
         if response.body().is_end_stream()
             && let Some(header) = response.headers_mut().get_mut("grpc-message")
         {

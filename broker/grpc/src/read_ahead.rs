@@ -1,8 +1,8 @@
 //! Reads the input of a call while the call waits for something else.
 //!
-//! Input that is left in HTTP/2 is not charged to any pool, and each of its frames keeps the whole
-//! read buffer alive in which it arrived. So a waiting call copies its input into a charged buffer.
-//! That input still occupies the call's flow-control window, which limits it to [`CALL_WINDOW`].
+//! Input that is left in HTTP/2 is not charged to any pool, and each frame keeps alive the whole
+//! read buffer in which it arrived. So a waiting call copies its input into a charged buffer. That
+//! input still occupies the call's flow-control window, which limits it to [`CALL_WINDOW`].
 
 use h2::RecvStream;
 use memory::SMALL_BYTES;
@@ -37,13 +37,13 @@ impl ReadAhead {
         }
     }
 
-    /// Whether [`Self::take`] has neither input nor a loss to report.
+    /// Returns true if no input is buffered and none was dropped.
     pub(crate) fn is_empty(&self) -> bool {
         self.bytes.is_empty() && !self.has_lost_input
     }
 
-    /// Reads `body` to its end. Once there is no room for the input, all of it is discarded. This
-    /// function is cancel safe.
+    /// Reads `body` to its end. If the input does not fit into the memory budget, discards both the
+    /// buffered input and all that follows. This function is cancel safe.
     pub(crate) async fn fill(
         &mut self,
         body: &mut RecvStream,
@@ -91,8 +91,8 @@ impl ReadAhead {
         self.has_lost_input = true;
     }
 
-    /// Removes the oldest input, at most as much as one HTTP/2 frame holds, and opens the window by
-    /// as much. Returns `None` if input was lost.
+    /// Removes and returns the oldest input, up to the size of one HTTP/2 frame. Opens the
+    /// flow-control window by the same number of bytes. Returns `None` if any input was dropped.
     pub(crate) fn take(&mut self, body: &mut RecvStream) -> Option<Vec<u8>> {
         if self.has_lost_input {
             return None;

@@ -237,7 +237,9 @@ async fn serve_connection<
             return Poll::Ready(Ok(()));
         }
 
-        // The connection has written what it can, so the remaining calls wait for the client.
+        // Close the connection if there is no memory for its open calls. Check this only now that
+        // the connection has written all it can, so that the calls which are still charged are
+        // those that wait for the client.
         if connection_poll.is_pending()
             && budget.poll_out_of_memory(cx, &mut grace_timer).is_ready()
         {
@@ -275,7 +277,8 @@ async fn serve_call<S: MessagingService>(
     request: http::Request<RecvStream>,
     mut responder: SendResponse<ChargedData>,
 ) {
-    // The block drops the handler, and with it the memory that is reserved for the request.
+    // The handler is dropped at the end of this block. That releases the request's memory before
+    // the response is sent.
     let response = {
         let mut handler = pin!(handle_call(service, peer, &budget, request));
         let result_unless_cancelled = poll_fn(|cx| match handler.as_mut().poll(cx) {
@@ -289,8 +292,8 @@ async fn serve_call<S: MessagingService>(
         }
     };
 
-    // An error only means that the client no longer wants the response.
     let charged_response = wire::charge_response(&budget, response);
+    // An error only means that the client no longer wants the response.
     let _ = http2::send_response(&mut responder, charged_response).await;
 }
 
@@ -356,6 +359,9 @@ async fn handle_call<S: MessagingService>(
             return Box::pin(refuse(method, request_stream, authentication_error)).await;
         }
     };
+
+    // The first caller who qualifies protects the connection from eviction. Likewise, the
+    // connection is charged to the first caller who has a share of the memory budget.
     if budget.protection.get().is_none()
         && let Some(protection) = service.protect_connection(&caller)
     {
@@ -367,6 +373,8 @@ async fn handle_call<S: MessagingService>(
         budget.user_memory.get_or_init(|| memory);
     }
 
+    // Authentication changes the pool to which the connection's open calls are charged, so record
+    // it before checking for room.
     budget.set_authenticated();
     if !budget.admits_call() {
         return Err(wire::no_memory());

@@ -5,8 +5,9 @@
 //! the next slice.
 //!
 //! Reading has a limit of its own, because HTTP/2 handles frames such as `PING` and `SETTINGS`
-//! without starting a call. Busy calls therefore never keep a connection from reading. A single read
-//! cannot be interrupted, so the number of [control frames](crate::control_frames) in it is limited.
+//! without starting a call. Busy calls therefore never keep a connection from reading. A single
+//! read cannot be interrupted, so the number of [control frames](crate::control_frames) in it is
+//! limited.
 
 use std::cell::Cell;
 use std::io::{self, IoSlice};
@@ -28,7 +29,7 @@ use crate::control_frames::{ControlFrameCounter, MAX_CONTROL_FRAMES_PER_READ};
 /// How long a connection may run calls without a pause. The slice is long enough for the
 /// acknowledgements of a batch of messages, so that they share one write to the log.
 const TIME_SLICE: Duration = Duration::from_millis(10);
-/// While a connection reads, the clock is read once for this many bytes.
+/// The number of bytes that a connection may receive between two checks of the clock.
 const BYTES_PER_CLOCK_READ: usize = 4 * 1024;
 /// The cooperative budget of a tokio task.
 const COOP_BUDGET: usize = 128;
@@ -49,7 +50,8 @@ thread_local! {
     static SLICE: Cell<SliceState> = const { Cell::new(SliceState::Inactive) };
     /// The bytes that the connection has read in this slice since the clock was last read.
     static UNMEASURED_BYTES: Cell<usize> = const { Cell::new(0) };
-    /// When the connection must stop reading. `None` until it has read enough to be measured.
+    /// The time at which the connection must stop reading. `None` until the connection has read
+    /// enough bytes for the first check of the clock.
     static READING_ENDS_AT: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
@@ -63,9 +65,9 @@ pub(crate) fn begin() {
 
 /// Ends a time slice. Call this last in each poll of a connection's task.
 ///
-/// A call that has to wait makes the task ready again at once, but other connections become ready
-/// only when tokio polls their sockets. So this function then uses up the cooperative budget, which
-/// makes the event loop yield to tokio.
+/// If the slice has run out, a postponed call wakes the connection's task again at once. But other
+/// connections become ready only when tokio polls their sockets. So in that case, this function
+/// uses up the task's cooperative budget, which makes the event loop yield to tokio.
 #[inline]
 pub(crate) fn end(cx: &mut Context<'_>) {
     if !matches!(SLICE.replace(SliceState::Inactive), SliceState::Over) {
@@ -115,8 +117,8 @@ impl Future for SlicedCall {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         // Once the slice is over, `poll_proceed` wakes this call, which makes `FuturesUnordered`
-        // return early. The call still runs now, because the wake-up moves it to the end of the
-        // queue, and later sends of the connection would overtake it.
+        // return early. Poll the call now all the same. The wake-up moves the call to the end of
+        // the queue, so if it did not run now, later sends of the connection would overtake it.
         let _ = poll_proceed(cx);
         self.0.as_mut().poll(cx)
     }

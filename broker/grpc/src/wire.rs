@@ -114,7 +114,8 @@ pub struct GrpcRequestStream {
     max_message_bytes: usize,
     /// The memory by which the call's headers exceed those of a stock client.
     excess_header_bytes: usize,
-    /// Covers the call itself, its headers, and received bytes that `memory` does not cover.
+    /// The connection's charge for this call. It covers the call itself, its headers, and any
+    /// received bytes that `memory` does not cover.
     charge: CallCharge,
 }
 
@@ -158,8 +159,8 @@ impl GrpcRequestStream {
     /// Runs `work` to its end, and meanwhile keeps reading the request. Use this for every wait
     /// between two messages, because input that stays in HTTP/2 is not charged to the budget.
     ///
-    /// If there is no room for the input, it is discarded, and [`Self::next`] fails when it gets
-    /// there.
+    /// If there is no room for the input, it is discarded, and [`Self::next`] fails once it needs
+    /// the discarded input.
     pub async fn read_ahead_during<F: Future>(&mut self, work: F) -> F::Output {
         self.read_ahead_with(WindowMemory::Unreserved, work).await
     }
@@ -242,7 +243,8 @@ impl GrpcRequestStream {
         }
     }
 
-    /// Appends a part of the input that was read ahead to the buffer. Returns false if none is left.
+    /// Appends a part of the input that was read ahead to the buffer. Returns false if none is
+    /// left.
     #[cold]
     fn append_read_ahead(&mut self) -> Result<bool, GrpcError> {
         self.read_ahead.take_if(|read_ahead| read_ahead.is_empty());
@@ -257,7 +259,8 @@ impl GrpcRequestStream {
 
     #[inline]
     fn append(&mut self, data: &[u8]) {
-        // Once the prefix has arrived, the buffer grows only with reserved memory.
+        // Until a message's prefix has arrived, no memory is reserved for the message, so add its
+        // bytes to the call's charge. After that, the buffer grows only with reserved memory.
         let is_unreserved = self.buffer.len() < PREFIX_BYTES;
         self.buffer.extend_from_slice(data);
         if is_unreserved {
@@ -362,7 +365,8 @@ impl GrpcRequestStream {
                 // until the call ends. Replace the buffer.
                 self.buffer = BytesMut::new();
 
-                // The call no longer waits for the client.
+                // The call no longer waits for the client, so only its excess header bytes stay
+                // charged.
                 self.charge.resize(self.excess_header_bytes);
                 return self.decode(encoded).await;
             }

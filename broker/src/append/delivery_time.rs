@@ -67,7 +67,7 @@ pub(crate) fn delivery_slot_ms(
         _ => value,
     };
 
-    // A message that is already due is delivered at once. The exception is a *recall marker*: a
+    // A message that is already due is delivered at once, unless it is a *recall marker*. That is a
     // message with `TIMER_DEL_UNIQKEY`, which cancels a delayed message. A marker has the same
     // delivery time as the message that it cancels. So if the marker is already due, the recall
     // comes too late and is rejected.

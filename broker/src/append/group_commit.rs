@@ -170,8 +170,8 @@ impl GroupCommit {
         }
     }
 
-    /// Has the caller's appended records written as part of the next batch. Once this future has
-    /// been polled, the records are written even if the future is cancelled.
+    /// Schedules the records that the caller has appended to be written with the next batch. Once
+    /// this future has been polled, the records are written even if the future is cancelled.
     ///
     /// The future may complete before the records are written. Use [`DurabilityRequirement::wait`]
     /// to wait for the write.

@@ -212,7 +212,8 @@ impl<'a> HalfMessage<'a> {
             .property(property::CHECK_IMMUNITY_TIME_IN_SECONDS)
             .and_then(|seconds| std::str::from_utf8(seconds).ok()?.trim().parse().ok())
             .filter(|seconds: &i64| *seconds >= 0)
-            // Without a limit, an immune message would be copied forward and kept forever.
+            // Cap the immunity time. Otherwise the message could be copied to the end of the half
+            // queue again and again, and be kept forever.
             .map(|seconds| seconds.saturating_mul(1_000).min(round.file_reserved_ms));
 
         match immunity_ms {
@@ -240,7 +241,7 @@ pub(crate) struct TransactionCheckParams {
     pub(crate) file_reserved_ms: i64,
 }
 
-/// What to do with an open half message.
+/// The action to take for an open half message in a round of checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TransactionCheckAction {
     /// Move the message to TRANS_CHECK_MAX_TIME_TOPIC, because it was checked too often or is too

@@ -243,8 +243,8 @@ pub(crate) fn system_topic(broker: &BrokerState, name: &str) -> Result<Arc<Topic
 /// Returns a topic that the broker creates on demand, with one queue. Creating the topic blocks.
 pub(crate) fn on_demand_topic(broker: &BrokerState, name: &str) -> Result<Arc<Topic>, PutError> {
     let topics = &broker.metadata.topics;
-    // Return an existing topic at once, unless its creation may still be missing from the state
-    // log. The lease topic is returned at once even then, because its callers may be unable to
+    // Return an existing topic at once if its creation is known to be in the state log. Always
+    // return an existing lease topic at once, because the callers that ask for it may be unable to
     // block. That is safe: before a pop request creates a lease, it waits until the lease topic is
     // in the state log.
     if let Some(topic) = topics.get(name)

@@ -26,7 +26,7 @@ pub(crate) struct ScannedProperties {
     pub(crate) unique_key: Range<usize>,
     pub(crate) skips_store_wait: bool,
     pub(crate) delay_level: i32,
-    /// `DELAY` is not a number.
+    /// Whether the value of `DELAY` is invalid, because it is not a number.
     pub(crate) has_invalid_delay: bool,
     pub(crate) is_transactional: bool,
     pub(crate) has_delivery_time: bool,
@@ -34,7 +34,7 @@ pub(crate) struct ScannedProperties {
     pub(crate) priority: Option<i32>,
     /// Whether the message has a list of light queues to which it is also dispatched.
     pub(crate) is_multi_dispatch: bool,
-    /// The message has a property that the broker sets itself or must not store.
+    /// Whether the message has a property that only the broker may set, or that must not be stored.
     pub(crate) has_reserved_property: bool,
 }
 
@@ -220,7 +220,8 @@ pub(crate) fn light_queues(properties: &str) -> impl Iterator<Item = &str> {
         .map(|(_, name)| name)
 }
 
-/// Removes all entries that have one of these names, with at most one copy of the others.
+/// Removes all entries that have one of these names. The remaining entries are copied at most once,
+/// however many names there are.
 pub(crate) fn remove_properties(properties: &mut Vec<u8>, names: &[&str]) {
     if !names
         .iter()

@@ -44,9 +44,9 @@ pub(crate) struct GroupLinkPool {
     shared: SharedGroupLinks,
 }
 
-/// Counts the link of a single client toward the limits that apply to it.
+/// The permits that count a single client's link toward the limits on links.
 pub(super) struct LinkPermit {
-    /// Only a link to another broker group counts toward the limit of the [`GroupLinkPool`].
+    /// The permit from the [`GroupLinkPool`]. Only a link to another broker group has one.
     pub(super) _pool_permit: Option<OwnedSemaphorePermit>,
     pub(super) _user_permit: Option<SharePermit>,
 }
@@ -74,7 +74,8 @@ impl GroupLinkPool {
     }
 }
 
-/// Links that all clients of an ordinary user share. All other clients use the entry `None`.
+/// The shared links, by user. All clients of an ordinary user share that user's links. All other
+/// clients share the links under the key `None`.
 #[derive(Default)]
 pub(crate) struct SharedGroupLinks(Mutex<HashMap<Option<Arc<str>>, Arc<GroupLinks>>>);
 

@@ -63,11 +63,11 @@ const TARGET_CLUSTER: &str = "targetClusterName";
 /// that the request has waited so far, clamped between this value and [`MAX_HOLD_STEP`].
 const MIN_HOLD_STEP: Duration = Duration::from_millis(1);
 const MAX_HOLD_STEP: Duration = Duration::from_millis(50);
-/// If a client's request is held within this time after the previous hold, the client's current
-/// wait continues. All requests of one wait share one [`max_hold`] time limit. Otherwise every
-/// request in a long queue would wait for the full limit, one after the other.
+/// The longest gap between two held requests of a client that still belong to the same wait. All
+/// requests of one wait share one [`max_hold`] time limit. Otherwise every request in a long queue
+/// would wait for the full limit, one after the other.
 const HOLD_GAP: Duration = Duration::from_millis(500);
-/// A planned change of the master usually takes less than this.
+/// The time within which a planned change of the master usually completes.
 const HANDOVER_TIME: Duration = Duration::from_millis(500);
 /// The time after which a dledger leader abandons a leadership transfer, assuming the default
 /// election timeout.
@@ -99,13 +99,14 @@ pub(crate) enum ForwardPolicy {
     Always,
     /// Like `Always`, but the request is also forwarded by a slave in a group with fixed roles.
     AlsoWithFixedRoles,
-    /// Like `Always`, but the request changes no state that a master has to hand over.
+    /// Like `Always`, for a request that does not change any state that a master hands over to its
+    /// successor.
     Read,
     /// A slave forwards the request if it can reach a master, and otherwise serves the request
     /// itself.
     IfReachable,
-    /// Like `IfReachable`, but before a slave serves the request itself, it waits for as long as a
-    /// planned change of the master takes.
+    /// Like `IfReachable`, but a slave that cannot reach a master first waits for
+    /// [`HANDOVER_TIME`], in case a planned change of the master is in progress.
     AfterHandover,
     /// The request is forwarded only while the broker's role is undecided, because the broker's log
     /// may then have diverged from the master's. A slave serves the request from its own log, but
@@ -462,8 +463,8 @@ impl Drop for ClientForwarder {
     }
 }
 
-/// Counts a link to the master toward the share of the ordinary `user`. Other clients have no limit
-/// apart from the file descriptors.
+/// Counts a link to the master toward the share of the ordinary `user`. If `user` is `None`, only
+/// the number of file descriptors limits the links.
 fn take_link_permit(
     broker: &BrokerState,
     user: Option<&Arc<str>>,
@@ -611,10 +612,9 @@ fn outcome_unknown(why: impl std::fmt::Display) -> RequestError {
 /// transaction checks and replies.
 ///
 /// The heartbeat normally omits the client's consumer groups, because a consumer sends its own
-/// heartbeats to all members of the broker group. There is one exception. A consumer may have been
-/// given this broker's address as the master's address too. That consumer connects to this broker
-/// twice, and its own heartbeats never reach the master. So the heartbeat includes the groups of
-/// such a consumer.
+/// heartbeats to all members of the broker group. But a consumer may have been given this broker's
+/// address as the master's address too. Such a consumer connects to this broker twice, and its own
+/// heartbeats never reach the master. In that case, the heartbeat includes the consumer's groups.
 ///
 /// Returns `None` if there is nothing to register.
 fn link_heartbeat(broker: &BrokerState, client_id: u64) -> Option<RemotingCommand> {
@@ -662,9 +662,9 @@ pub(crate) struct MasterLink {
     /// not 0, a task runs [`Self::confirm_oneway_requests`].
     unread_oneway_bytes: AtomicUsize,
     graceful_close_signal: CancellationToken,
-    /// Cancelled when the client's newer requests no longer use this link. From then on, a request
-    /// that is still pending on this link fails instead of being acknowledged, because the newer
-    /// requests may have overtaken it.
+    /// A signal that fires when the client's newer requests no longer use this link. From then on,
+    /// a request that is still pending on this link fails instead of being acknowledged, because
+    /// the newer requests may have overtaken it.
     superseded_signal: CancellationToken,
     /// Set if this link belongs to a single client, and so counts toward a limit.
     permit: OnceLock<LinkPermit>,
@@ -895,8 +895,10 @@ impl MasterLink {
             return Err(unavailable("the connection to the master is closed"));
         };
 
-        // Small requests are read even if their pool is full. Each of them stays in the link's
-        // output until the master reads it, even after its caller has given up.
+        // Refuse the request if the link's unsent output already uses too much memory. This check
+        // is needed because the broker reads small requests even if their memory pool is full. A
+        // forwarded request stays in the link's output until the master reads it, even after its
+        // caller has given up.
         if connection.is_output_overdrawn() {
             return Err(busy());
         }

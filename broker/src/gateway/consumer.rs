@@ -175,6 +175,7 @@ impl GrpcGateway {
         let requested_ms = request.long_polling_timeout.map(|time| time.millis());
         let poll_duration = poll_time(requested_ms, caller.call.timeout());
 
+        // Forward the call if it is meant for another broker group.
         if let Some(broker_group) = other_broker_group {
             let link = Box::pin(session.other_master_connections.get(
                 broker,
@@ -676,14 +677,14 @@ impl GrpcGateway {
 
         let group = subject.group.clone();
 
-        // There is no need to check for the consumer, because this future is dropped if the client
-        // stops waiting.
+        // The wait need not check whether the consumer is still there, because this future is
+        // dropped if the client stops waiting.
         let is_consumer_present = || true;
         let turn = wait_for_retry_quota(&self.broker, &caller.principal, is_consumer_present).await;
 
         // Copy and acknowledge in one blocking task, which finishes even if the client stops
-        // waiting. The task returns a value whose `wait` ends once the acknowledgement is durable.
-        // The task returns `None` if the message is no longer leased under this handle.
+        // waiting. The task returns the durability requirement of the acknowledgement, or `None` if
+        // the message is no longer leased under this handle.
         let move_task = run_blocking(&self.broker, &caller.principal, move |broker| {
             let _turn = turn;
             let lite_topic = handle.lite_topic.as_deref();
@@ -720,6 +721,7 @@ impl GrpcGateway {
             Ok(Some(durability))
         });
 
+        // Respond only once the acknowledgement is durable.
         let durability = move_task.await?.ok_or_else(expired_handle)?;
         let in_flight_bytes = 0;
         durability

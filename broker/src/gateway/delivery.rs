@@ -33,7 +33,8 @@ use crate::pop::{leases, pop_request};
 /// The size limit for a decompressed body. It equals the maximum frame size, and is four times the
 /// clients' default size limit.
 const MAX_BODY: u64 = 16 << 20;
-/// Roughly how many bytes a message grows when its log record is converted for a response.
+/// The approximate number of bytes by which a message grows when its log record is converted for a
+/// response.
 const BYTES_ADDED_TO_RECORD: usize = 128;
 
 /// The stream of responses to a ReceiveMessage call. The stream yields the status, the messages,
@@ -327,8 +328,8 @@ impl Iterator for ReceiveMessageStream {
             });
         }
 
-        // Decompressing even a short body can take long, so such a message ends the chunk. Other
-        // connections can be served between two chunks.
+        // Decompressing even a short body can take a long time, so a compressed message ends the
+        // chunk. Other connections can be served between two chunks.
         let mut has_decompressed = false;
         while let Some(cursor) = self.cursors.last_mut() {
             // Parsing fails when the cursor has no records left. In that case, continue with the

@@ -68,9 +68,9 @@ impl GrpcGateway {
     /// 2. In this broker's group.
     /// 3. In all remaining groups, which are *optional*: their failures are ignored.
     ///
-    /// For a new subscription, the owner is required. The reason is that a subscription can evict
-    /// another client from the lite topic. If the owner rejects the subscription, no other group
-    /// has evicted a client yet.
+    /// For a new subscription, the owner is required. A subscription can evict another client from
+    /// the lite topic. Asking the owner first ensures that no other group evicts a client for a
+    /// subscription that the owner then rejects.
     pub(super) async fn change_lite_subscriptions_everywhere(
         &self,
         caller: &GrpcCaller,
@@ -113,6 +113,7 @@ impl GrpcGateway {
             return Err(topic_not_found(&change.topic));
         }
 
+        // Build the request for the other groups. `apply_in` sends it to the master of one group.
         let topic = &change.topic.clone();
         let principal = &self.signer(caller);
         let body = LiteSubscriptionCtlRequestBody {

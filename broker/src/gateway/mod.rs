@@ -65,7 +65,7 @@ const MAX_CONCURRENT_CALLS: u32 = 10_000;
 const LINGER: Duration = Duration::from_secs(1);
 /// The most telemetry commands that may be queued for one client.
 const MAX_QUEUED_COMMANDS: usize = 1_024;
-/// The number of sessions beyond `maxConnections` that only administrators may open.
+/// The number of extra sessions that administrators may open when `maxConnections` is reached.
 const MAX_RESERVED_SESSIONS: usize = 64;
 
 /// The gRPC service of one port, with the state that all its sessions share.
@@ -203,25 +203,7 @@ pub(crate) async fn serve(
     };
     let serving = grpc::serve(listener, accept, limits, Arc::clone(&gateway), stop.clone());
 
-    // Do the periodic work of the sessions once per `TICK`, until `stop` is cancelled.
-    let ticking = async {
-        while tokio::time::timeout(TICK, stop.cancelled()).await.is_err() {
-            if gateway.sessions.read().len > 0 {
-                let gateway = Arc::clone(&gateway);
-                let _ = runtime::task::spawn_blocking(move || gateway.tick()).await;
-            }
-        }
-
-        // The gateway is shutting down. A client holds a *lease* on each batch of messages that it
-        // is still processing, and the master keeps renewing that lease. Record in the log which
-        // client holds each lease, so that the next master can continue the renewals.
-        let max_batches = usize::MAX;
-        for session in gateway.sessions.read().all_sessions() {
-            session.record_holder(max_batches);
-            session.close();
-        }
-    };
-
+    let ticking = tick_sessions(&gateway, &stop);
     let writing_traces = async {
         if let Some(tracer) = &gateway.tracer {
             tracer.run(&gateway.group_commit, &stop).await;
@@ -229,6 +211,26 @@ pub(crate) async fn serve(
     };
 
     tokio::join!(serving, ticking, writing_traces);
+}
+
+/// Does the periodic work of the sessions once per [`TICK`]. When `stop` is cancelled, closes all
+/// sessions and returns.
+async fn tick_sessions(gateway: &Arc<GrpcGateway>, stop: &CancellationToken) {
+    while tokio::time::timeout(TICK, stop.cancelled()).await.is_err() {
+        if gateway.sessions.read().len > 0 {
+            let gateway = Arc::clone(gateway);
+            let _ = runtime::task::spawn_blocking(move || gateway.tick()).await;
+        }
+    }
+
+    // The gateway is shutting down. A client holds a *lease* on each batch of messages that it is
+    // still processing, and the master keeps renewing that lease. Record in the log which client
+    // holds each lease, so that the next master can continue the renewals.
+    let max_batches = usize::MAX;
+    for session in gateway.sessions.read().all_sessions() {
+        session.record_holder(max_batches);
+        session.close();
+    }
 }
 
 /// A response that reports the outcome of the call in its `status` field.

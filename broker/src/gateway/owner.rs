@@ -52,8 +52,9 @@ pub(super) fn queue_id(queues: Option<&OrderTopicQueueCounts>, message: &Message
 }
 
 impl GrpcGateway {
-    /// The topic of these messages, if one of them may belong to another broker group. That is the
-    /// case if a message has an order key and the topic has a queue layout for ordered messages.
+    /// Returns the topic of these messages if one of them may belong to another broker group, and
+    /// `None` otherwise. A message may belong to another group if it has an order key and the topic
+    /// has a queue layout for ordered messages.
     #[inline]
     pub(super) fn order_routed_topic(&self, messages: &[Message]) -> Option<Arc<Topic>> {
         let keyed_message = messages

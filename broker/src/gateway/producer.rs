@@ -227,8 +227,8 @@ impl GrpcGateway {
         messages: Vec<Message>,
     ) -> Result<Vec<SendResultEntry>, Status> {
         // Wait for at most two thirds of the client's timeout, so that the client does not cancel
-        // the call. The quota is charged before the wait, so a cancelled call would waste its part
-        // of the quota.
+        // the call. The call is charged to the quota before it waits, so a cancellation would waste
+        // that charge.
         let max_wait = caller.call.timeout().map(|timeout| timeout / 3 * 2);
         let deadline = Instant::now() + max_wait.unwrap_or(MAX_DELAY).min(MAX_DELAY);
         let refuse = || {
@@ -256,8 +256,8 @@ impl GrpcGateway {
             is_charged: false,
         };
 
-        // `Deferred` means that the quota was charged but nothing was appended. Sleep for the delay,
-        // and then try again, without charging the quota a second time.
+        // `Deferred` means that the quota was charged but nothing was appended. Sleep for the
+        // delay, and then try again, without charging the quota a second time.
         loop {
             let result = self.append_or_forward(
                 caller,
@@ -428,9 +428,11 @@ impl GrpcGateway {
         Ok(batch.entries)
     }
 
-    /// Whether the topic of `messages` has [cold queues](crate::cold_queues), the user [must wait
-    /// for replication](must_wait_for_replication), or an earlier send request of the client is
-    /// still waiting for one of these reasons.
+    /// Returns true if the call must wait before its messages are appended. There are three
+    /// reasons:
+    /// - The topic of `messages` has [cold queues](crate::cold_queues).
+    /// - The user [must wait for replication](must_wait_for_replication).
+    /// - An earlier send request of the client is still waiting for one of these two reasons.
     #[inline]
     fn must_wait_for_store(
         &self,
@@ -452,7 +454,9 @@ impl GrpcGateway {
     }
 
     /// Loads the cold queues of the topic of `messages`, and waits for replication if the user has
-    /// to. First waits for the client's earlier send requests, so that the requests stay in order.
+    /// to. Before that, waits for the client's earlier send requests, so that the requests stay in
+    /// order.
+    ///
     /// Fails if there is no memory to hold the messages during the wait, or if the user is still
     /// ahead of replication after [`MAX_PACING_WAIT`].
     async fn wait_for_store(
@@ -652,8 +656,8 @@ impl GrpcGateway {
             }
         };
 
-        // Write the decision to the log, and wait until it is durable. Unlike a send, this call holds
-        // no message bytes while it waits.
+        // Write the decision to the log, and wait until it is durable. Unlike a send, this call
+        // holds no message bytes while it waits.
         self.group_commit.write().await;
         let message_bytes = 0;
         durability.wait(broker, message_bytes, received_at).await?;
@@ -766,7 +770,7 @@ fn check_batch(messages: &[Message]) -> Result<(), Status> {
     Err(Status::new(code::MESSAGE_CORRUPTED, text))
 }
 
-/// Fails if the messages of a request enter too many light queues or lite topics.
+/// Fails if the messages of a request are dispatched to too many light queues or lite topics.
 fn check_light_queue_count(messages: &[Message]) -> Result<(), RequestError> {
     let mut counter = LightQueueCounter::default();
     for message in messages {
@@ -848,8 +852,8 @@ fn success_entry(
     appended: &AppendResult,
     handle: Option<ProducerHandle>,
 ) -> SendResultEntry {
-    // The transaction id contains the position of the half message. The client sends the id back when
-    // it ends the transaction.
+    // The transaction id contains the position of the half message. The client sends the id back
+    // when it ends the transaction.
     let is_half_message = message_type == message_type::TRANSACTION;
     let transaction = is_half_message.then(|| TransactionId {
         phy_offset: appended.phy_offset.cast_signed(),

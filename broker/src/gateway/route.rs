@@ -20,13 +20,60 @@ use super::retry_policy::is_node;
 /// The settings that determine at which gRPC addresses clients reach the brokers.
 #[derive(Debug)]
 pub(super) struct EndpointResolver {
-    /// If the name servers do not know a broker's gRPC port, it is assumed to be the broker's
-    /// remoting port plus this offset.
+    /// The offset that is added to a broker's remoting port to get its gRPC port, if the name
+    /// servers do not know that port.
     pub(super) grpc_port_offset: i32,
     /// The name of the external listener, if clients connect through one. These clients cannot
     /// reach the brokers' internal addresses. Instead, they get each broker's address on this
     /// listener, as known to the name servers.
     pub(super) listener: Option<String>,
+}
+
+/// An external listener, and the brokers' external addresses as known to the name servers.
+struct ExternalListenerAddresses<'a> {
+    name: &'a str,
+    /// The external addresses, by [`external_address_key`].
+    addresses: Arc<BTreeMap<String, String>>,
+}
+
+/// Maps the remoting addresses of brokers to the gRPC endpoints at which one client can reach them.
+struct ClientEndpoints<'a> {
+    /// The remoting address of this broker.
+    own_address: &'a str,
+    own_grpc_port: u16,
+    /// The gRPC ports that the name servers know, by remoting address.
+    grpc_ports: &'a BTreeMap<String, u16>,
+    grpc_port_offset: i32,
+    /// The external listener through which the client connects, if any.
+    external_listener: Option<ExternalListenerAddresses<'a>>,
+    /// The endpoints from the client's request, if this broker is to be listed under them.
+    echoed_endpoints: Option<Endpoints>,
+}
+
+impl ClientEndpoints<'_> {
+    /// Returns the endpoints of the broker with the remoting address `address`, or `None` if they
+    /// cannot be determined.
+    fn of_broker(&self, address: &str) -> Option<Endpoints> {
+        let is_this_broker = address == self.own_address;
+        if is_this_broker && let Some(echoed) = &self.echoed_endpoints {
+            return Some(echoed.clone());
+        }
+
+        let grpc_port = if is_this_broker {
+            Some(self.own_grpc_port)
+        } else {
+            self.grpc_ports.get(address).copied()
+        };
+        let internal_address = grpc_address(address, grpc_port, self.grpc_port_offset)?;
+
+        match &self.external_listener {
+            Some(listener) => {
+                let key = external_address_key(listener.name, &internal_address);
+                endpoints(listener.addresses.get(&key)?)
+            }
+            None => endpoints(&internal_address),
+        }
+    }
 }
 
 /// The queues of a topic on all masters, in a stable order.
@@ -57,7 +104,10 @@ pub(super) async fn queues(
 
     // A client on an external listener needs the external addresses of the brokers.
     let external_listener = match &resolver.listener {
-        Some(listener) => Some((listener, broker.routes.external_addresses().await)),
+        Some(name) => Some(ExternalListenerAddresses {
+            name,
+            addresses: broker.routes.external_addresses().await,
+        }),
         None => None,
     };
     let config = broker.node.config();
@@ -73,25 +123,13 @@ pub(super) async fn queues(
             && route.broker_datas.len() == 1
     });
 
-    // These closures map a broker's remoting address to the gRPC endpoints at which this client can
-    // reach that broker. `endpoints_for_client` prefers the echoed endpoints to the registered ones.
-    let registered_endpoints = |address: &str| {
-        let grpc_port = if address == own_address {
-            Some(config.grpc_server_port)
-        } else {
-            grpc_ports.get(address).copied()
-        };
-        let internal_address = grpc_address(address, grpc_port, resolver.grpc_port_offset)?;
-        match &external_listener {
-            Some((listener, addresses)) => {
-                endpoints(addresses.get(&external_address_key(listener, &internal_address))?)
-            }
-            None => endpoints(&internal_address),
-        }
-    };
-    let endpoints_for_client = |address: &str| match &echoed_endpoints {
-        Some(echoed) if address == own_address => Some(echoed.clone()),
-        _ => registered_endpoints(address),
+    let client_endpoints = ClientEndpoints {
+        own_address: &own_address,
+        own_grpc_port: config.grpc_server_port,
+        grpc_ports: &grpc_ports,
+        grpc_port_offset: resolver.grpc_port_offset,
+        external_listener,
+        echoed_endpoints,
     };
 
     // `forwarding_group` names the group whose queues get the addresses of all members, if any.
@@ -103,10 +141,10 @@ pub(super) async fn queues(
         &route,
         topic,
         forwarding_group,
-        endpoints_for_client,
+        |address| client_endpoints.of_broker(address),
         message_types,
     );
-    if queues.is_empty() && external_listener.is_some() {
+    if queues.is_empty() && resolver.listener.is_some() {
         return Err(Status::new(
             code::INTERNAL_SERVER_ERROR,
             format!("no broker of the topic {topic} has an address for external clients yet"),

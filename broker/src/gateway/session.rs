@@ -2,8 +2,8 @@
 //! groups, as a remoting connection does. That lets `mqadmin` list the client, and lets the broker
 //! send it transaction checks. The session also renews the leases of a push consumer.
 //!
-//! A gRPC heartbeat is tiny, but it registers all topics that the session has accumulated. A session
-//! with many topics or long filters is therefore registered on another thread.
+//! A gRPC heartbeat is tiny, but it registers all topics that the session has accumulated. A
+//! session with many topics or long filters is therefore registered on another thread.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::NonZeroU64;
@@ -80,7 +80,8 @@ const MAX_TAGS: usize = broker_core::filter::MAX_TAG_EXPRESSION_BYTES / "a||".le
 const SMALL_CHECK_BYTES: usize = 1024;
 /// A session is registered on the event loop only if its topics and filters have at most this size.
 const INLINE_REGISTRATION_BYTES: usize = 16 << 10;
-/// The size with which each topic counts toward [`INLINE_REGISTRATION_BYTES`], besides its filter.
+/// The number of bytes that each topic counts toward [`INLINE_REGISTRATION_BYTES`], in addition to
+/// the length of its filter.
 const TOPIC_REGISTRATION_BYTES: usize = 128;
 
 /// Sends commands to a client's telemetry stream.
@@ -288,8 +289,8 @@ pub(super) struct GrpcSession {
     client_version: i32,
     namespace: OnceLock<Namespace>,
     /// Whether the session is still open. This flag is cleared only while
-    /// [`Self::pub_sub_settings`] is locked. A registration ends by checking the flag under the same
-    /// lock, and undoes itself if the session has closed.
+    /// [`Self::pub_sub_settings`] is locked. A registration ends by checking the flag under the
+    /// same lock, and undoes itself if the session has closed.
     is_open: AtomicBool,
     /// Bytes of the client's send requests that await their response.
     pub(super) in_flight_bytes: AtomicUsize,
@@ -317,9 +318,11 @@ pub(super) struct GrpcSession {
     liveness: Mutex<GrpcClientLiveness>,
     /// Counts the bytes of the transaction checks that the client has not read yet.
     unsent_checks: MemoryPool,
-    /// The event loop needs this lock, so a registration works on a copy of the settings.
+    /// The topics that the client publishes to and consumes. The event loop takes this lock, so a
+    /// registration works on a copy of the settings instead of holding the lock.
     pub_sub_settings: Mutex<PubSubSettings>,
-    /// Held during [`Self::register_all`], so that concurrent calls lose none of their subscriptions.
+    /// Held during [`Self::register_all`], so that concurrent calls do not overwrite each other's
+    /// subscriptions.
     registration_lock: Arc<tokio::sync::Mutex<()>>,
     auto_renew_consumer_id: PopAutoRenewConsumerId,
     /// Batches that a push consumer has just received, oldest first. The consumer has not been
@@ -566,8 +569,9 @@ impl GrpcSession {
         has_room && topics.insert(topic.to_owned())
     }
 
-    /// Returns the membership that a receive call implies, or `None` if that would change neither
-    /// the client's subscriptions nor its group.
+    /// Returns the group membership and the subscription that a receive call implies. Returns
+    /// `None` if the session already has both, or if the topic is new and the session already has
+    /// [`MAX_TOPICS`] subscriptions.
     pub(super) fn missing_membership(
         &self,
         subscription: AuthorizedSubscription<'_>,
@@ -671,7 +675,8 @@ impl GrpcSession {
     }
 
     /// Adds `membership` to the client's settings, and registers the client in all its producer and
-    /// consumer groups. A remoting client does the same with the heartbeat that it sends every 30 s.
+    /// consumer groups. A remoting client does the same with the heartbeat that it sends every 30
+    /// s.
     fn register_all(
         self: &Arc<Self>,
         principal: &Principal,
@@ -836,8 +841,8 @@ impl GrpcSession {
         // session does not track, for example if another master delivered them before a failover.
         // Adopt these batches.
         let mut adopted = broker.pop_leases.claim(self.auto_renew_consumer_id);
-        // A closed session also adopts its own batches that were never renewed, so that their
-        // leases are shortened too.
+        // If the session is closed, also include its batches that still await their first renewal,
+        // so that their leases are shortened too.
         if !is_open {
             adopted.extend(self.batches_awaiting_first_renewal.lock().drain(..));
         }

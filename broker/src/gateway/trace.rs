@@ -36,7 +36,7 @@ use crate::request_error::RequestError;
 /// How long records are buffered, so that those of one client can share a trace message.
 const LINGER: Duration = Duration::from_millis(100);
 /// The size limit of the buffer of trace records. Records that were taken from the buffer and are
-/// being written to the log do not count. They may take up the same amount of memory again.
+/// being written to the log do not count, so the total memory can be twice this limit.
 const MAX_BUFFERED_BYTES: usize = 4 << 20;
 /// Once the body of a trace message reaches this size, no more records are added to the message.
 /// The limit ensures that the message's keys fit into its properties: every key also occurs in the

@@ -213,10 +213,10 @@ fn measure(
     // A group either pops or pulls. Popped messages are leased to the group, so a group without
     // leases pulls.
     //
-    // A pulling group may have no committed offset in some queues. Such a queue counts from its
-    // minimum offset if the group evidently reads the topic: the group has an offset in another
-    // queue, or assigns its queues itself. Otherwise the queue is skipped. The group's statistics
-    // use the same rule.
+    // A pulling group may have no committed offset in some queues. If the group has an offset in
+    // another queue, or assigns its queues itself, it evidently reads the topic. The backlog of a
+    // queue without an offset then starts at the queue's minimum offset. Otherwise the queue is
+    // skipped. The group's statistics use the same rule.
     let is_pulling = topic_leases.is_none();
     let counts_uncommitted_queues = is_pulling
         && (committed_offsets.is_some() || ConsumerGroupTopics::of(broker, group).assigns_queues());

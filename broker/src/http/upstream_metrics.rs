@@ -283,27 +283,33 @@ fn add_consumer_connections(
     );
 }
 
+/// Builds the rows of one backlog metric. A backlog for which `value` returns `None` is left out.
+fn backlog_rows(
+    broker: &BrokerState,
+    backlogs: &[ConsumerLag],
+    value: fn(&ConsumerLag) -> Option<i64>,
+) -> Vec<(MetricLabels, i64)> {
+    let to_row = |backlog: &ConsumerLag| {
+        let labels = vec![
+            ("consumer_group", backlog.group.clone()),
+            ("topic", backlog.topic.clone()),
+            ("is_retry", backlog.is_retry_topic.to_string()),
+            (
+                "is_system",
+                is_system_label(broker, &backlog.topic, &backlog.group),
+            ),
+        ];
+        Some((labels, value(backlog)?))
+    };
+    backlogs.iter().filter_map(to_row).collect()
+}
+
 /// Adds the backlog of each consumer group in each topic that it reads. May read from disk.
 fn add_backlogs(page: &mut MetricsPage, broker: &BrokerState, limit: &mut MetricCardinalityLimit) {
     let group_topic_pairs = limit.truncate_series("backlogs", lag::pairs(broker));
     let backlogs = lag::backlogs(broker, group_topic_pairs);
 
-    // Builds the rows of one metric. A backlog for which `value` returns `None` is left out.
-    let rows_of = |value: fn(&ConsumerLag) -> Option<i64>| {
-        let to_row = |backlog: &ConsumerLag| {
-            let labels = vec![
-                ("consumer_group", backlog.group.clone()),
-                ("topic", backlog.topic.clone()),
-                ("is_retry", backlog.is_retry_topic.to_string()),
-                (
-                    "is_system",
-                    is_system_label(broker, &backlog.topic, &backlog.group),
-                ),
-            ];
-            Some((labels, value(backlog)?))
-        };
-        backlogs.iter().filter_map(to_row).collect()
-    };
+    let rows_of = |value: fn(&ConsumerLag) -> Option<i64>| backlog_rows(broker, &backlogs, value);
 
     page.gauges(
         "rocketmq_consumer_lag_messages",

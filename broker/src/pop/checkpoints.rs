@@ -37,10 +37,9 @@ const ACK_GRACE_MS: i64 = 5_000;
 /// If at least this many timer messages are not indexed yet, timer delivery counts as lagging. A
 /// backlog of this size indicates that the broker has just started.
 const MAX_UNINDEXED_TIMERS: i64 = 1_000;
-/// Number of records that are read together.
+/// The number of records that are read from the revive topic at a time.
 const RECORDS_PER_READ: usize = 1_024;
-/// How long to wait, per attempt, for the log to flush the messages that were copied to retry
-/// topics.
+/// The timeout of one wait for the log to flush the messages that were copied to retry topics.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time between two attempts while the store is busy.
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
@@ -116,7 +115,7 @@ impl PopCheckpoint {
     }
 }
 
-/// Checkpoints whose acknowledgements may still arrive.
+/// The records of popped batches (*checkpoints*) for which acknowledgements may still arrive.
 #[derive(Debug, Default)]
 struct UnackedPopCheckpoints {
     /// The checkpoints by their offset in the revive topic.

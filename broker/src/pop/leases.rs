@@ -49,8 +49,8 @@ impl From<&ReceiptHandle> for PoppedMessageId {
     }
 }
 
-/// A [`PoppedMessageId`] together with its group and topic, for lease changes that the broker makes
-/// itself.
+/// Identifies a popped message across all groups and topics. The broker uses this type for the
+/// lease changes that it makes itself.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PoppedMessageRef<'a> {
     pub(super) group: &'a str,
@@ -65,9 +65,9 @@ pub(super) struct PoppedMessageRef<'a> {
 /// Returns where the lease table keeps a message's lease: the topic, and the message's id within
 /// that topic.
 ///
-/// For a message of a lite topic, the returned topic is the name of the lite topic's queue. The id
-/// of such a message needs a lookup in the lease table: the id includes the message's pop batch,
-/// but the consumer is not told where that batch starts.
+/// For a message of a lite topic, the returned topic is the name of the lite topic's queue. The
+/// message's id includes its pop batch, but a lite consumer is not told where that batch starts. So
+/// this function looks the batch up in the lease table.
 fn locate<'a>(
     broker: &BrokerState,
     request: &'a ConsumeAuthorizationRequest<'_>,
@@ -223,8 +223,8 @@ fn release(
         commit_acked_offset(broker, group, topic, queue, leases);
 
         // An ordered queue is blocked while any of its messages is on lease. So wake the waiting
-        // consumers if the queue has no unexpired lease left. Do not wake them for a lite topic
-        // that has nothing left to pop (is *drained*).
+        // consumers once the queue has no unexpired lease left, unless it is a *drained* lite
+        // topic, which has nothing left to pop.
         let is_drained = is_lite
             && leases.batch_count() == 0
             && leases.next_pop_offset() >= broker.store.max_offset(topic, 0);
@@ -294,8 +294,8 @@ fn bits_to_release(
 
 /// Changes the invisible time of a message at a consumer's request; see [`set_expiry`].
 ///
-/// Fails if the change needs another batch, and the limit on batches has no room for it. The
-/// message then keeps its lease.
+/// The change may split the message off its popped batch, which creates another batch. Fails if the
+/// limit on the number of batches does not allow that. The message then keeps its lease.
 pub(crate) fn change_invisible_time(
     broker: &BrokerState,
     request: &Authorized<ConsumeAuthorizationRequest<'_>>,
@@ -320,8 +320,9 @@ pub(crate) fn change_invisible_time(
     Ok(set_expiry(broker, &leased, time, encoder))
 }
 
-/// Whether changing the message's lease would split off a batch for which there is no room. If
-/// there is room, the new batch is deducted from the share that the leases count toward.
+/// Returns true if changing the message's lease would split its batch in two, and the limit on the
+/// number of batches does not allow that. If the split is allowed, this call deducts the new batch
+/// from the share of the user to whom the leases are charged.
 fn exceeds_batch_limit(
     broker: &BrokerState,
     leased: &PoppedMessageRef<'_>,
@@ -468,7 +469,8 @@ pub(super) fn restart(
     }
 }
 
-/// Like [`restart`], but logs the restart even if it changes nothing in memory.
+/// Ends the queue's leases, makes the next pop begin at the offset `next`, and records that in the
+/// log. Unlike [`restart`], this writes the record even if nothing changes in memory.
 pub(super) fn log_restart(
     broker: &BrokerState,
     group: &str,
@@ -493,7 +495,8 @@ pub(crate) async fn wait_until_loaded(broker: &BrokerState) {
     }
 }
 
-/// Like [`wait_until_loaded`], but blocks, and fails after the timeout. Returns at once on a slave.
+/// Blocks until a new master has loaded the leases from the log. Fails after [`LOAD_TIMEOUT`].
+/// Returns at once on a slave.
 ///
 /// Call this before offsets are reset or deleted. Such a change has to end the affected leases, but
 /// it cannot end leases that are not loaded yet. The load would then restore those leases.
@@ -574,9 +577,10 @@ pub(crate) fn append_changes(
     append_leases(broker, &topic, &encoder.take()).map(Some)
 }
 
-/// Like [`append_changes`], for changes that consumers have requested. Returns the durability that
-/// the changes must reach before the broker responds. The requirement is the same as for a send
-/// request, except that these responses never wait for an unavailable slave.
+/// Appends to the log the lease changes that consumers have requested. The caller must then make
+/// the store write the log. Returns the durability that the changes must reach before the broker
+/// responds. The requirement is the same as for a send request, except that these responses never
+/// wait for an unavailable slave.
 pub(crate) fn store_for_response(
     broker: &BrokerState,
     encoder: &mut PopLeaseRecordEncoder,

@@ -210,9 +210,9 @@ fn begin_pop(
     Ok(())
 }
 
-/// Checks the limit `maxLmqConsumerOffsets`, and the share of it that the ordinary user `user` has,
-/// before a group begins to consume a lite topic. They apply only if the broker would have to store
-/// a new consumer offset for the group.
+/// Checks that there is room for a new consumer offset, before a group begins to consume a lite
+/// topic. Two limits apply: `maxLmqConsumerOffsets`, and the share of that number which the
+/// ordinary user `user` may use. The check passes if the group needs no new offset.
 pub(super) fn check_offset_limit(
     broker: &BrokerState,
     user: Option<&str>,
@@ -225,6 +225,8 @@ pub(super) fn check_offset_limit(
     let needs_offset =
         || broker.pop_leases.find(group, queue).is_none() && broker.store.max_offset(queue, 0) > 0;
 
+    // The limits matter only if the group would need a new offset: the lite topic has messages, and
+    // the group has no leases in it yet.
     if (room.is_err() || needs_share) && needs_offset() {
         room?;
         broker.admit_offsets(&config, user, group, queue)?;
@@ -232,8 +234,8 @@ pub(super) fn check_offset_limit(
     Ok(())
 }
 
-/// Finds the next lite topics in which a wildcard group has a backlog, and marks them as ready.
-/// Blocks the thread.
+/// Continues the scan for lite topics in which a wildcard group has a backlog, and adds those that
+/// it finds to the ready list. Blocks the thread.
 fn mark_backlogs_ready(
     broker: &BrokerState,
     LiteClientKey {

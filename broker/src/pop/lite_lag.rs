@@ -12,9 +12,9 @@ use protocol::body::LiteLagInfo;
 use protocol::lite::{LiteGroupAttributes, parse_queue_name};
 use store::{LightQueueOffsetSummary, ReadError};
 
-/// To find the oldest unacknowledged message, the broker ranks lite topics by lag and by idle time,
-/// and examines only the top of each ranking. This is the minimum number of lite topics that it
-/// takes from each ranking.
+/// The minimum length of the two rankings of lite topics, by lag and by idle time. To find the
+/// oldest unacknowledged message, the broker examines only the lite topics in these rankings. This
+/// is the minimum number of lite topics that it takes from each ranking.
 const MIN_RANKED: usize = 8;
 
 /// The unacknowledged messages of a group in its lite topics.
@@ -105,8 +105,8 @@ impl LiteConsumerGroupLag {
             .map(|(_, candidate)| lag.read_row(broker, candidate))
             .collect();
 
-        // Rank by age the candidates from both heaps. Leave out rows whose store time is unknown,
-        // and remove duplicates.
+        // The ranking by age includes the candidates from both heaps. Leave out rows whose store
+        // time is unknown, and remove duplicates.
         by_age.extend_from_slice(&by_count);
         by_age.retain(|row| row.earliest_unconsumed_timestamp > 0);
         by_age

@@ -146,8 +146,8 @@ pub(crate) fn change_subscriptions(
         notify_unsubscribe(broker, client_key.group, eviction);
     }
 
-    // Wait until the change is durable. A request that changed nothing waits too, because it may be
-    // the retry of a change that never became durable.
+    // Wait until the change is durable. Wait even if this request changed nothing, because it may
+    // repeat a request whose change never became durable.
     //
     // The exception is a `CompleteAdd` that changed nothing, because clients send one periodically.
     // Such a request waits only if the log still lacks some earlier subscription change.
@@ -194,8 +194,8 @@ fn check_addition<'a>(
 }
 
 /// Resets the group's consumer offsets in lite topics after a client's subscriptions have changed.
-/// A reset is due if the request `change` asks for it, or if the group's `attributes` do. `outcome`
-/// says what the change has done.
+/// Either the request `change` or the group's `attributes` can ask for a reset. `outcome` lists the
+/// lite topics that the change has taken over or removed.
 ///
 /// Attempts every reset, even after a failure, and returns the first error.
 fn reset_offsets(

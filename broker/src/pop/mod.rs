@@ -63,13 +63,14 @@ const MAX_BYTES: usize = 1 << 20;
 /// The minimum time that a pop is given to search the queues for stored messages, even if its
 /// consumer does not wait for new messages.
 const MIN_SEARCH_TIME: Duration = Duration::from_secs(1);
-/// How rarely a pop reads the retry topics first: once in this many pops. All other pops read the
-/// retry topics last (upstream `popFromRetryProbability` 20).
+/// On average, one in this many pops reads the retry topics first. All other pops read the retry
+/// topics last (upstream `popFromRetryProbability` 20).
 const RETRIES_FIRST_ONE_IN: u16 = 5;
 /// The number of queues that a request examines before it lets other tasks run. A topic and each of
 /// its retry topics can have 65,536 queues.
 const QUEUES_PER_SLICE: usize = 128;
-/// A message that could not be sent to its consumer can be redelivered after this time.
+/// The delay after which a popped message can be redelivered if it could not be sent to its
+/// consumer.
 const UNDELIVERED_RELEASE_DELAY: Duration = Duration::from_secs(1);
 
 /// A pop request that has passed all checks.
@@ -168,7 +169,8 @@ pub(crate) enum PopAttemptOutcome {
     /// No message was popped, but another attempt may find one: some messages were not examined
     /// yet, or the state has changed during this attempt.
     TryAgain,
-    /// No message was found in one slice of the queues. The pass must be continued.
+    /// The attempt has examined [`QUEUES_PER_SLICE`] queues without finding a message. The next
+    /// attempt must continue with the remaining queues.
     MoreQueues(QueuePass),
     /// This queue must be read from disk.
     NeedsDisk(PopQueueId),
@@ -186,7 +188,7 @@ pub(crate) struct QueuePass {
     order: PopReadOrder,
     /// The number of queues that the earlier slices have visited, in all topics together.
     visited_count: usize,
-    /// Whether one of those queues has messages that were not examined.
+    /// Whether a queue of an earlier slice has messages that were not examined.
     has_unscanned_messages: bool,
 }
 
@@ -249,7 +251,7 @@ pub(crate) async fn pop(
             let mut memory = granted_memory.take();
             let pass = unfinished_pass.take();
             match attempt_in_memory(broker, request, pass, &mut memory, has_loaded_queues) {
-                // A later slice may need the memory for which this pop has waited.
+                // The pass continues with further queues, so keep the memory reservation for them.
                 outcome @ PopAttemptOutcome::MoreQueues(_) => {
                     granted_memory = memory;
                     outcome
@@ -509,6 +511,7 @@ fn attempt_in_memory(
             _ => (order.random_first_id, queue_count),
         };
 
+        // Skip the queues that earlier slices of this pass have visited.
         let indexes = 0..queues_to_visit;
         let skipped_count = queues_to_skip.min(indexes.len());
         queues_to_skip -= skipped_count;
@@ -518,7 +521,8 @@ fn attempt_in_memory(
                 break 'sources;
             }
 
-            // At the end of the slice, deliver what it has provided, or else continue later.
+            // This slice has used up its queues. Deliver the messages found so far. If there are
+            // none, let the caller continue the pass with the next slice.
             if queues_left_in_slice == 0 {
                 if builder.batches.is_empty() {
                     return PopAttemptOutcome::MoreQueues(QueuePass {
@@ -547,9 +551,9 @@ fn attempt_in_memory(
                 continue;
             }
 
-            // Skip a cold queue only if it has failed to load, because it may have the messages
-            // with the highest priority. Otherwise deliver what the other queues have provided, or
-            // have the queue loaded if they have provided nothing.
+            // A cold queue may have the messages with the highest priority, so skip it only if
+            // loading it has already failed. Otherwise stop here: deliver the messages found so
+            // far, or ask the caller to load the queues if there are none.
             if topic.is_queue_cold(&broker.store, id) {
                 if has_loaded_queues {
                     continue;
@@ -834,8 +838,9 @@ fn topic_still_exists(broker: &BrokerState, name: &str, topic: &Arc<Topic>) -> b
     current.is_some_and(|current| Arc::ptr_eq(&current, topic) || store::is_light_queue(name))
 }
 
-/// Whether [`find_initial_offset`] may read from disk. It does so only to start from the last
-/// message of a non-empty queue. A retry topic is always read from its start.
+/// Returns true if finding a new group's initial offset may require a disk read. That is the case
+/// only if the group starts from the last message and the queue is not empty. A retry topic is
+/// always read from its start.
 #[inline]
 fn initial_offset_needs_disk(
     request: &ValidatedPopRequest,
@@ -1065,8 +1070,8 @@ impl<'a> PopResultBuilder<'a> {
         topic: &Topic,
         queue: &Arc<ConsumeQueue>,
     ) -> MemoryReadOutcome {
-        // There are no leases if the group's initial offset in the queue must first be found on
-        // disk.
+        // `sync_leases` returns `None` if the group's initial offset in the queue must first be
+        // found on disk.
         let Some(leases) = self.sync_leases(lease_queues, queue_id, topic, queue) else {
             return MemoryReadOutcome::NeedsDisk;
         };
@@ -1284,7 +1289,7 @@ impl<'a> PopResultBuilder<'a> {
     /// Builds the result of the pop. Also counts the popped messages in the statistics and quotas,
     /// and wakes another waiting pop if messages remain.
     ///
-    /// `durability` says what the log must reach before the response is sent.
+    /// `durability` says how durable the new leases must be before the response is sent.
     #[inline]
     fn deliver(self, durability: DurabilityRequirement) -> PopAttemptOutcome {
         let broker = self.broker;
@@ -1301,7 +1306,7 @@ impl<'a> PopResultBuilder<'a> {
 
         // Wake the next waiting pop if this pop may have left messages behind.
         //
-        // An ordered pop that names no queue may always have done so: several ordered queues may
+        // Assume that it has if the pop is ordered and names no queue: several ordered queues may
         // have become free with only one wake-up, and this pop may not have read all of them.
         let is_ordered_without_queue_id =
             request.order_attempt_id.is_some() && request.queue_id.is_none();

@@ -241,9 +241,9 @@ fn consuming_group(
     group: &str,
     topic: &str,
 ) -> Result<Arc<SubscriptionGroupConfig>, RequestError> {
-    // The name of an ordinary group is validated when the group is created. But a group whose name
-    // starts like that of a light queue (LMQ) is never created: it exists implicitly. So its name
-    // must be validated here.
+    // A group's name is normally validated when the group is created. But a group whose name has
+    // the prefix of a light queue (LMQ) exists implicitly, and is never created. So validate such a
+    // name here.
     if store::is_light_queue(group)
         && let Err(error) = validate_group(group)
     {

@@ -22,9 +22,13 @@ pub(super) async fn wait_for_pop(
     if may_pop(broker, quotas) {
         return Ok(());
     }
+
+    // While the pop waits, it counts towards the quotas for long polls.
     let _slots = admit_waiting_pop(quotas)?;
     let remaining = deadline.saturating_duration_since(Instant::now());
     let delay = quotas.admit_poll(remaining, broker.node.clock.monotonic());
+
+    // `delay` is an error if the wait would outlast the deadline.
     tokio::time::sleep(delay.unwrap_or(remaining)).await;
     delay.map(drop).map_err(|_| EmptyPopReason::NoMessages)
 }

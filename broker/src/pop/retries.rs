@@ -363,7 +363,8 @@ fn migrate_to_pop(broker: &Arc<BrokerState>, topic_leases: &GroupTopicPopLeases)
         return false;
     };
 
-    // A group can switch back and forth, so the copies count in the quota like retries.
+    // Charge the copies to the retry quota, because a group could cause unlimited copying by
+    // switching back and forth.
     let quota = topic_leases
         .lock()
         .and_then(|lease_queues| lease_queues.retry_quota.clone());
@@ -408,7 +409,8 @@ fn may_have_pop_retry_topic(broker: &BrokerState, group: &str, topic: &str) -> b
         return true;
     }
 
-    // No user is known here who could be charged for new offsets.
+    // If new offsets would have to be charged to a user's share, the answer is no, because no user
+    // is known here.
     let needs_share =
         config.has_access_control() && broker.needs_share_of_offsets(&config, group, topic);
     metadata.topics.get(topic).is_some()
@@ -462,8 +464,9 @@ fn move_queue_messages(
     let source_name = source.name();
     let (min_offset, max_offset) = store.offset_range(source_name, queue_id).ok()?;
 
-    // A pending offset reset would keep `advance` from committing, so the same messages would be
-    // moved again and again. The reset's target is already the committed offset.
+    // End any pending offset reset. It would keep `advance` from committing, so the same messages
+    // would be moved again and again. The reset is not lost, because its target is already the
+    // committed offset.
     if start_offset.is_none() {
         offsets.take_reset(group, source_name, queue_id);
     }
@@ -570,7 +573,8 @@ fn copy_to_targets(
     // `wait_written` fails.
     let ack_epoch = broker.pending_send_acks.epoch();
 
-    // Append all copies or none. A part of the batch would be copied again by the next attempt.
+    // Append all copies or none. After a partial append, the next attempt would duplicate the
+    // copies that were appended.
     let messages: Vec<_> = copies
         .iter()
         .map(|(record, topic, properties)| copy_of(record, topic, properties))

@@ -48,8 +48,9 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// The maximum number of expired messages that are copied in one batch.
 const MAX_BATCH_MESSAGES: usize = 64;
-/// After copying this many batches, a step ends as soon as all users have had their turn. The next
-/// step also finds the leases that have expired in the meantime.
+/// The number of batches after which one step of the revive thread stops copying. The current round
+/// of turns is finished first, so that no user is left out. The next step continues, and also finds
+/// the leases that have expired in the meantime.
 const BATCHES_PER_STEP: usize = 256;
 /// The size in bytes at which a batch of copied messages is full.
 const MAX_BYTES: usize = 1 << 20;
@@ -58,8 +59,8 @@ const RECORDS_PER_READ: usize = 1_024;
 /// The threshold for storing a summary of all leases. A new master starts reading the lease topic
 /// at the latest summary, so summaries limit how much it must read.
 ///
-/// A summary is stored once the lease topic has more uncommitted records than this value. The
-/// uncommitted records must also exceed four times the number of leased batches.
+/// A summary is stored once the number of records that a new master would have to read exceeds both
+/// this value and four times the number of leased batches.
 const SUMMARY_AFTER: i64 = 20_000;
 /// The size at which a summary record is full.
 const SUMMARY_BYTES: usize = 256 * 1024;
@@ -133,8 +134,9 @@ impl Service for RunningPopReviveService {
             self.is_migration_due = true;
         }
 
-        // Move the retries of groups that have switched between pulling and popping. That can take
-        // many steps, so that other groups' expired messages are redelivered in between.
+        // Move the retries of groups that have switched between pulling and popping. The move is
+        // spread over several steps, so that it does not hold up the redelivery of other groups'
+        // expired messages.
         if self.is_migration_due {
             self.is_migration_due = retries::migrate_retries(state, self.became_master_at);
         }
@@ -161,7 +163,7 @@ impl Service for RunningPopReviveService {
     }
 }
 
-/// Tracks the offset from which a new master must read the lease topic.
+/// Tracks the *replay offset*, from which a new master must read the lease topic.
 #[derive(Default)]
 struct ReplayOffsetState {
     committed_offset: i64,
@@ -567,9 +569,8 @@ impl PopReviveService {
         } = &*self.state;
 
         // Read the end of the lease topic before `commit_and_prune` counts the leased batches. The
-        // count may miss a lease that is granted meanwhile. With this order, the record of that
-        // lease lies after `lease_topic_end`, so a proposal of `lease_topic_end` does not skip the
-        // record.
+        // count may miss a lease that is granted meanwhile. Such a lease is then recorded after
+        // `lease_topic_end`, so a replay that starts at `lease_topic_end` still includes it.
         let durable_end = store.flushed_offset().min(store.confirm_offset());
         let lease_topic_end = store.max_offset(LEASE_TOPIC, 0);
         let log_end = store.appended_offset();
@@ -628,8 +629,8 @@ impl PopReviveService {
     }
 
     /// Commits the offsets of all popped queues, and removes idle entries from the lease table.
-    /// Returns the number of batches on lease. A queue adds one more to that number if the copies
-    /// of its expired messages are not durable yet.
+    /// Returns the number of batches on lease. If a queue has expired messages whose copies are not
+    /// durable yet, these count as one further batch.
     fn commit_and_prune(&self) -> PopBatchCounts {
         let lease_table = &self.state.pop_leases;
         let now = self.state.node.clock.monotonic();

@@ -60,7 +60,7 @@ impl AccessControlledRequest for SendBackRequest {
     }
 }
 
-/// The quota in which the messages that `principal` sends back count, if any.
+/// Returns the quota that limits how fast `principal` may send messages back, if there is one.
 pub(crate) fn retry_quota(principal: &Principal) -> Option<&Arc<QuotaLimiter>> {
     principal.quota().filter(|quota| quota.limits_retries())
 }
@@ -68,8 +68,9 @@ pub(crate) fn retry_quota(principal: &Principal) -> Option<&Arc<QuotaLimiter>> {
 /// Waits until the quota of `principal` allows a message to be sent back, however long that takes.
 /// The caller must hold the returned permit until [`send_back`] has returned.
 ///
-/// `is_consumer_present` is called when it is this message's turn. If it returns false, the quota's
-/// delay is skipped, and the caller must not send the message back.
+/// Send-backs wait for the quota one at a time. `is_consumer_present` is called when this message's
+/// turn comes. If it returns false, the quota's delay is skipped, and the caller must not send the
+/// message back.
 pub(crate) async fn wait_for_retry_quota(
     broker: &BrokerState,
     principal: &Principal,
@@ -241,8 +242,8 @@ pub(crate) fn send_back(
     let message_count = 1;
     stats.put(&stats.topic(stored_topic), message_count, appended_bytes);
 
-    // A client that sends to a retry topic can put any text into `RETRY_TOPIC`, so that text must
-    // not become a key of the statistics unless it names a topic.
+    // Count the send-back for the original topic, but only if that topic exists. A client can put
+    // any text into `RETRY_TOPIC`, and arbitrary text must not become a key of the statistics.
     let claimed_topic = find_property(&properties, property::RETRY_TOPIC).unwrap_or_default();
     let claimed_name = String::from_utf8_lossy(claimed_topic);
     if let Some(original_topic) = broker.metadata.topics.get(&claimed_name) {
@@ -329,8 +330,8 @@ fn retry_for_other_group<'a>(
     }
 }
 
-/// Runs [`send_to_other_group`] and blocks for up to [`OTHER_GROUP_TIMEOUT`]. Returns whether the
-/// retry was stored.
+/// Sends a retry to another broker group, and blocks for up to [`OTHER_GROUP_TIMEOUT`]. Returns
+/// whether the retry was stored.
 fn hand_off(broker: &BrokerState, retry: &EscapeMessage<'_>, max_reconsume_times: i32) -> bool {
     let attempt = async {
         let sending = send_to_other_group(broker, retry, max_reconsume_times);

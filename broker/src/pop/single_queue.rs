@@ -103,9 +103,9 @@ impl SingleQueuePopContext<'_, '_> {
 
     /// The outcome of the attempt if the store cannot read the queue.
     fn unreadable_outcome(&self) -> PopAttemptOutcome {
-        // An unreadable lite topic stays in the client's ready list, so the client's next pop would
-        // try the same topic first again. So refuse the pop. Only after a refusal are the client's
-        // other lite topics tried first.
+        // Refuse a pop from an unreadable lite topic, because a refusal lets the client's other
+        // lite topics go first. With any other outcome, the client's next pop would try the
+        // unreadable topic first again.
         if self.is_lite() {
             PopAttemptOutcome::Refused(busy())
         } else {

@@ -1,8 +1,9 @@
-//! The send-backs that wait for their user's quota.
+//! The table of *send-backs* that wait for their user's quota. A send-back is the request with
+//! which a consumer returns a message that it has failed to consume.
 //!
-//! A consumer may time out during that wait, and send the same message back again. The repetition
-//! takes the place of the waiting request, so that the message is copied only once, and the response
-//! goes to the request for which the consumer still waits.
+//! A consumer may time out during that wait, and send the same message back again. The new request
+//! then replaces the waiting one. So the message is copied only once, and the response goes to the
+//! request that the consumer is still waiting for.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use std::sync::Arc;
 use protocol::RemotingCommand;
 use runtime::sync::Mutex;
 
-/// Two send-backs have the same key if one repeats the other.
+/// Identifies a send-back. A repeated request has the same key as the original request.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) struct SendBackKey {
     connection_id: u64,
@@ -41,13 +42,14 @@ pub(crate) struct WaitingSendBack {
     pub(crate) refuse: Box<dyn FnOnce() + Send>,
 }
 
-/// The latest repetition of each waiting send-back. Clones refer to the same table.
+/// The waiting send-backs. If a request was repeated, the table holds only the latest one. Clones
+/// refer to the same table.
 #[derive(Clone, Default)]
 pub(crate) struct WaitingSendBacks(Arc<Mutex<HashMap<SendBackKey, WaitingSendBack>>>);
 
 impl WaitingSendBacks {
-    /// Adds a send-back, and returns the one that it replaces. If it replaces none, the caller must
-    /// wait for the quota, and then call [`Self::take`].
+    /// Adds a send-back, and returns the earlier request with the same key, if any. If the result
+    /// is `None`, the caller must wait for the quota, and then call [`Self::take`].
     pub(crate) fn insert(
         &self,
         key: SendBackKey,

@@ -67,7 +67,7 @@ pub(super) struct RequiredPermission {
     needs_admin: bool,
     /// Whether every ACL 2.0 user (RocketMQ 5.3) may send the request.
     allows_any_user: bool,
-    /// Users with `Sub` on the topic may send the request, too.
+    /// Whether users with `Sub` on the topic may also send the request.
     allows_consumers: bool,
     /// Whether the permissions apply only to ACL 2.0 users, not to the accounts of `plain_acl.yml`.
     skips_plain_acl: bool,
@@ -158,9 +158,8 @@ impl RequiredPermission {
         }
     }
 
-    /// Also allows the request for users who have the `Sub` permission on the topic. Listing `Sub`
-    /// among the required actions would have a side effect: it would mark the request as one that
-    /// reads messages. This method does not.
+    /// Also allows the request for users who have the `Sub` permission on the topic. Unlike listing
+    /// `Sub` among the required actions, this does not mark the request as one that reads messages.
     pub(super) const fn or_consumer(self) -> Self {
         Self {
             allows_consumers: true,
@@ -168,7 +167,7 @@ impl RequiredPermission {
         }
     }
 
-    /// The request need not name a topic or group.
+    /// Allows the request to omit its topic or group.
     pub(super) const fn names_optional(self) -> Self {
         Self {
             resources_optional: true,
@@ -195,7 +194,7 @@ impl RequiredPermission {
         }
     }
 
-    /// With the accounts of `plain_acl.yml`, only administrators may send the request.
+    /// Restricts the request to administrators when the accounts of `plain_acl.yml` are used.
     pub(super) const fn admin_only(self) -> Self {
         Self {
             needs_admin: true,
@@ -533,9 +532,9 @@ pub(super) fn forwarded_address(
     signature.field(PRINCIPAL_ADDRESS)?.to_cow().parse().ok()
 }
 
-/// Returns how long a request must be deferred because it would be audited, and the ordinary `user`
-/// has written too much to the audit log. Returns `None` if the request may be served now. `needs`
-/// is the entry for the request's code in the permission table.
+/// Returns how long to defer a request of the ordinary `user`. A request is deferred if it would be
+/// audited and the user has already written too much to the audit log. Returns `None` if the
+/// request may be served now. `needs` is the entry for the request's code in the permission table.
 #[inline(never)]
 pub(super) fn audit_delay(
     broker: &BrokerState,

@@ -26,11 +26,11 @@ pub(crate) const MAX_NAME_BYTES: usize = 1_024;
 /// The maximum number of consumer groups for which one heartbeat creates the settings or the retry
 /// topic. The client joins any further new groups with its next heartbeats.
 const MAX_NEW_GROUPS_PER_HEARTBEAT: usize = 500;
-/// The members of a larger consumer group are notified from another thread. So are the members of
-/// all groups if one event changes more groups than this.
+/// The limit for notifying consumers on the current thread. Another thread sends the notifications
+/// if a group has more members than this, or if one event changes more groups than this.
 const MAX_INLINE_NOTIFICATIONS: usize = 16;
 /// If the registrations of a closed connection take more memory than this, another thread removes
-/// them. The size is that of about 200 group memberships.
+/// them. About 200 group memberships take this much memory.
 const INLINE_REMOVAL_BYTES: usize = 64 << 10;
 
 /// HEART_BEAT (34).
@@ -119,6 +119,7 @@ pub(crate) fn register(
         ..info.clone()
     };
 
+    // A failed membership does not stop the others. `outcome` keeps the last error.
     let mut outcome = Ok(());
     let mut changed_groups = Vec::new();
     for consumer in consumers_to_register(broker, heartbeat, &mut outcome) {
@@ -205,9 +206,9 @@ pub(crate) fn no_room() -> RequestError {
 /// Adds a consumer to its group, and creates the group's retry topic. Adds the group to
 /// `changed_groups` if its members must rebalance.
 ///
-/// Fails only if the broker's memory limit for clients leaves no room for one of the consumer's
-/// subscriptions, or if the ordinary user `user` has no room for a new group. If the group does not
-/// exist and cannot be created for another reason, the consumer is ignored.
+/// Fails only if a limit is reached: one of the consumer's subscriptions exceeds the broker's
+/// memory limit for clients, or the ordinary user `user` has no room for a new group. If the group
+/// does not exist and cannot be created for another reason, the consumer is ignored.
 fn register_consumer(
     broker: &Arc<BrokerState>,
     user: Option<&str>,
@@ -339,8 +340,8 @@ pub(crate) fn connection_closed(broker: &Arc<BrokerState>, connection: u64) {
     remove_client(broker, connection);
 }
 
-/// Removes a connection or gRPC session from the tables of clients, and notifies the consumer groups
-/// that it leaves.
+/// Removes a connection or gRPC session from the tables of clients, and notifies the consumer
+/// groups that it leaves.
 pub(crate) fn remove_client(broker: &Arc<BrokerState>, connection: u64) {
     let clients = &broker.clients;
     clients.connections.remove(connection);
@@ -424,6 +425,8 @@ pub(crate) fn notify_members(broker: &Arc<BrokerState>, group: &str) {
     if members.member_count() <= MAX_INLINE_NOTIFICATIONS {
         return send_notifications(broker, group, &members);
     }
+
+    // Do nothing if a notification for this group is already queued.
     if !members.begin_notification() {
         return;
     }
@@ -436,7 +439,8 @@ pub(crate) fn notify_members(broker: &Arc<BrokerState>, group: &str) {
         send_notifications(&state, &group_name, &queued_members);
     });
 
-    // Without the notification, the members notice the change at their next periodic rebalance.
+    // If the pool is busy, no notification is sent. The members then notice the change at their
+    // next periodic rebalance.
     if !is_accepted {
         members.end_notification();
     }

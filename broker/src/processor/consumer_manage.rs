@@ -32,7 +32,8 @@ use crate::pop::{leases, pop_request};
 use crate::pull::forks;
 use crate::replication::ha::metadata_sync;
 
-/// How long a master keeps renewing queue locks while it may have been replaced.
+/// How long a master keeps renewing queue locks after it was last confirmed as master. Another
+/// broker may have replaced it in that time.
 ///
 /// A consumer trusts a renewed lock for 30 s, so it stops consuming at most 45 s after the
 /// replacement. The next master keeps the lock for 60 s before it can grant the lock to another
@@ -187,8 +188,8 @@ async fn reader_status(
     }
 
     // Work out where the group starts reading if it turns out to be new. Use the time of its
-    // subscription, not the current time. A consumer that was started before its topic existed finds
-    // this broker only much later, and would otherwise miss the messages sent in between.
+    // subscription, not the current time. A consumer that was started before its topic existed
+    // finds this broker only much later, and would otherwise miss the messages sent in between.
     let members = broker.clients.consumers.group(group);
     let subscribed_at = members.and_then(|members| members.subscribed_at_ms(topic, &**clock));
     let mut start = ReaderStart {
@@ -324,9 +325,9 @@ fn consumer_offset_response(
     if let Some(offset) = broker.metadata.offsets.query(group, topic, queue_id) {
         // A *fork* is a point at which the log lost its tail, and then continued with new messages
         // at the same offsets. A client that uses an offset past a fork may have counted lost
-        // messages, so it is normally rewound to the fork. If the stored offset is free of that
-        // suspicion, record that it was given to this client. The client is then not rewound when
-        // it uses this offset.
+        // messages, so it is normally rewound to the fork. If the stored offset cannot include lost
+        // messages, record that it was given to this client. The client is then not rewound when it
+        // uses this offset.
         let forks = broker.state_log.forks();
         let may_count_lost_messages = forks.is_commit_unproven(group, topic, queue_id);
         if !may_count_lost_messages {
@@ -335,7 +336,8 @@ fn consumer_offset_response(
         return offset_response(offset);
     }
 
-    // The group has no offset for this queue, and this client wants only a stored one.
+    // The group has no offset for this queue. With `setZeroIfNotFound=false`, the client wants only
+    // a stored offset, so do not choose one.
     if request.ext_bool("setZeroIfNotFound") == Some(false) {
         return Err(not_found(
             "Not found, do not set to zero, maybe this group boot first",
@@ -694,17 +696,19 @@ pub(crate) async fn lock_batch_mq(
         return Err(DurabilityWaitError::Unconfirmed.into());
     }
 
-    // New locks are written to the log by the *state log*. If any granted lock may not be durable
-    // yet, write the pending changes, and respond only when they are durable. `grant_count` is the
-    // number of all grants so far.
-    if let Some(grant_count) = broker.clients.locks.unconfirmed_grants() {
+    // The *state log* writes new locks to the log. If any granted lock may not be durable yet,
+    // write the pending changes, and respond only when they are durable.
+    //
+    // In that case, `unconfirmed_grants` returns the total number of grants so far, including the
+    // confirmed ones. After the wait, all of these grants are known to be durable.
+    if let Some(total_grant_count) = broker.clients.locks.unconfirmed_grants() {
         run_blocking(&broker, &principal, move |broker| {
             broker
                 .state_log
                 .flush()
                 .map_err(DurabilityWaitError::from)?;
             broker.wait_durable(broker.store.appended_offset(), ack_epoch)?;
-            broker.clients.locks.confirm_grants(grant_count);
+            broker.clients.locks.confirm_grants(total_grant_count);
             Ok(())
         })
         .await?;
@@ -747,9 +751,10 @@ async fn lock_in_slices(
     }
 }
 
-/// Charges the locks that `request` would gain to the user's quota, because they are written to the
-/// log. Like a send-back, such a request first waits until the quota allows it. A request that only
-/// renews locks never waits, so a consumer does not lose its locks because of a quota.
+/// Charges the new locks that `request` asks for to the user's quota, because new locks are written
+/// to the log. Like a send-back, a request for new locks first waits until the quota allows it. A
+/// request that only renews locks never waits, so a consumer does not lose its locks because of a
+/// quota.
 async fn charge_new_locks(
     broker: &BrokerState,
     principal: &Principal,
@@ -772,7 +777,8 @@ async fn charge_new_locks(
         return;
     }
 
-    // A consumer that has timed out asks again, so the locks may have been granted in the meantime.
+    // A consumer repeats its request after a timeout, so another request may obtain the same locks
+    // during this wait. Therefore recompute the size of the new locks each time it is needed.
     let _turn = wait_for_retry_quota(broker, principal, || new_lock_bytes() > 0).await;
     quota.charge_retry(new_lock_bytes(), clock.monotonic());
 }

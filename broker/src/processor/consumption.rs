@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use broker_core::BrokerState;
+use broker_core::filter::SubscriptionFilter;
 use broker_core::metadata::subscription::validate_group;
 use broker_core::metadata::topic::Topic;
 use broker_core::pop::{GroupTopicPopLeases, PopQueueId, PopSourceTopicKind};
@@ -328,65 +329,70 @@ pub(crate) fn query_consume_time_span(
         .topics
         .get(topic_name)
         .ok_or_else(|| RequestError::topic_absent(topic_name))?;
-    let store = &broker.store;
-    store.load_queues([topic_name])?;
+    broker.store.load_queues([topic_name])?;
 
-    let store_time_at = |queue_id, offset| {
+    let scanner = BacklogScanner::new(broker);
+    let filter = scanner.filter(group, topic_name);
+    let spans = (0..topic.config.read_queue_nums)
+        .map(|queue_id| queue_time_span(broker, &scanner, &filter, group, topic_name, queue_id));
+    ok_json(&QueryConsumeTimeSpanBody {
+        consume_time_span_set: spans.collect::<Result<_, _>>()?,
+    })
+}
+
+/// Computes the values that [`query_consume_time_span`] reports for one queue. `filter` is the
+/// group's filter for the topic.
+fn queue_time_span(
+    broker: &BrokerState,
+    scanner: &BacklogScanner<'_>,
+    filter: &SubscriptionFilter,
+    group: &str,
+    topic_name: &str,
+    queue_id: i32,
+) -> Result<QueueTimeSpan, RequestError> {
+    let store = &broker.store;
+    let store_time_at = |offset| {
         let time = store.store_time_at(topic_name, queue_id, offset);
         time.map(|time| time.unwrap_or(-1))
     };
 
-    let scanner = BacklogScanner::new(broker);
-    let filter = scanner.filter(group, topic_name);
-
-    let queue_time_span = |queue_id| -> Result<QueueTimeSpan, RequestError> {
-        let max_offset = store.max_offset(topic_name, queue_id);
-        let min_time = store.earliest_store_time(topic_name, queue_id)?;
-        let max_time = if max_offset > 0 {
-            store_time_at(queue_id, max_offset - 1)?
-        } else {
-            -1
-        };
-
-        // Messages that the group's filter excludes count as consumed. So `next_offset` is the
-        // first message at or after the committed offset that passes the filter.
-        let committed_offset = broker
-            .metadata
-            .offsets
-            .query(group, topic_name, queue_id)
-            .unwrap_or(0);
-        let backlog = scanner.scan(
-            (topic_name, queue_id),
-            &filter,
-            committed_offset..max_offset,
-        )?;
-        let next_offset = backlog.first_offset;
-        let consume_time = if next_offset > 0 {
-            store_time_at(queue_id, next_offset - 1)?
-        } else {
-            min_time
-        };
-        let unconsumed_age_ms = if backlog.message_count > 0 {
-            broker.node.clock.now_ms() - store_time_at(queue_id, next_offset)?
-        } else {
-            0
-        };
-
-        Ok(QueueTimeSpan {
-            consume_time_stamp: consume_time,
-            consume_time_stamp_str: Some(time_text(consume_time)),
-            delay_time: unconsumed_age_ms,
-            max_time_stamp: max_time,
-            max_time_stamp_str: Some(time_text(max_time)),
-            message_queue: MessageQueue::new(topic_name, broker.node.name(), queue_id),
-            min_time_stamp: min_time,
-            min_time_stamp_str: Some(time_text(min_time)),
-        })
+    let max_offset = store.max_offset(topic_name, queue_id);
+    let min_time = store.earliest_store_time(topic_name, queue_id)?;
+    let max_time = if max_offset > 0 {
+        store_time_at(max_offset - 1)?
+    } else {
+        -1
     };
 
-    let spans = (0..topic.config.read_queue_nums).map(queue_time_span);
-    ok_json(&QueryConsumeTimeSpanBody {
-        consume_time_span_set: spans.collect::<Result<_, _>>()?,
+    // Messages that the group's filter excludes count as consumed. So `next_offset` is the
+    // first message at or after the committed offset that passes the filter.
+    let committed_offset = broker
+        .metadata
+        .offsets
+        .query(group, topic_name, queue_id)
+        .unwrap_or(0);
+    let backlog = scanner.scan((topic_name, queue_id), filter, committed_offset..max_offset)?;
+    let next_offset = backlog.first_offset;
+    let consume_time = if next_offset > 0 {
+        store_time_at(next_offset - 1)?
+    } else {
+        min_time
+    };
+    let unconsumed_age_ms = if backlog.message_count > 0 {
+        broker.node.clock.now_ms() - store_time_at(next_offset)?
+    } else {
+        0
+    };
+
+    Ok(QueueTimeSpan {
+        consume_time_stamp: consume_time,
+        consume_time_stamp_str: Some(time_text(consume_time)),
+        delay_time: unconsumed_age_ms,
+        max_time_stamp: max_time,
+        max_time_stamp_str: Some(time_text(max_time)),
+        message_queue: MessageQueue::new(topic_name, broker.node.name(), queue_id),
+        min_time_stamp: min_time,
+        min_time_stamp_str: Some(time_text(min_time)),
     })
 }
 
@@ -421,7 +427,8 @@ fn clone_offsets(
 ) -> RequestHandlerResult {
     let source = request.text("srcGroup")?;
     let destination = request.text("destGroup")?;
-    // Users' shares count entries, so an ordinary user must not store names of any length.
+    // A user's share limits the number of stored entries, but not their size. So validate the name
+    // of an unknown group, or an ordinary user could store names of any length.
     if principal.ordinary_user().is_some() && broker.metadata.groups.find(destination).is_none() {
         validate_group(destination).map_err(|error| invalid(error.to_string()))?;
     }

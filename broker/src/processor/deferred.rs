@@ -13,11 +13,13 @@ use tokio::time::Instant;
 
 use crate::append::group_commit::{DurabilityRequirement, SendAckWriter};
 
-/// What a request other than a send adds to the bytes in flight while its response waits.
+/// The number of bytes that a request other than a send adds to the bytes in flight while its
+/// response waits.
 ///
-/// `maxInFlightBytes` refuses only sends, and only sends count toward a user's share of it. If other
-/// requests counted with their size, one user could use them to get the sends of all users refused.
-/// The value is not 0, because [`Connection::in_flight`] also tells whether any response is waiting.
+/// `maxInFlightBytes` refuses only sends, and only sends count toward a user's share of it. If
+/// other requests counted with their real size, one user could fill the limit with them, and the
+/// broker would refuse the sends of all users. The value is not 0, because
+/// [`Connection::in_flight`] also tells whether any response is waiting.
 const WAITING_REQUEST_BYTES: usize = 1;
 
 /// The details of a request that are needed to respond to it later.

@@ -81,9 +81,9 @@ pub(crate) fn transfer_leadership(
 
     crate::forward::prepare_transfer(&broker.state);
     group.transfer(target).map_err(|error| {
-        // If the transfer does not start, stop holding back offset commits. The exception is
-        // `Busy`: another transfer may be in progress, and the commits must stay held for that
-        // transfer.
+        // If the transfer does not start, stop holding back offset commits, unless the error is
+        // `Busy`. In that case, another transfer may be in progress, and the offset commits must
+        // stay held for it.
         if error != member::RaftAdminRequestError::Busy {
             broker.state.clients.forwarding.end_transfer();
         }

@@ -92,8 +92,8 @@ pub(super) fn intercept(
         return Interception::ServeLocally;
     };
 
-    // A request that another broker has forwarded carries a term: the term in which that broker
-    // believes this broker to be the master.
+    // A request that another broker has forwarded carries the term in which the sender believes
+    // this broker to be the master.
     let header = &request.header;
     let sender_term = if header.flag & FLAG_FORWARDED != 0 {
         header.ext_get(MASTER_TERM).and_then(|t| t.parse().ok())
@@ -202,7 +202,8 @@ pub(super) fn reserve(connection: &Connection, bytes: usize) -> Option<MemoryRes
     let pool = &connection.memory().requests;
     let is_lone_large_request = bytes > SMALL_BYTES && connection.in_flight() == 0;
     match pool.try_reserve_spare(bytes) {
-        // The connection's read buffer holds the same amount until the request has been copied.
+        // The request already occupies `bytes` in the connection's read buffer, until it has been
+        // copied.
         None if is_lone_large_request => pool.try_reserve_more(bytes, bytes),
         reservation => reservation,
     }
@@ -314,7 +315,8 @@ fn forward(
     connection.begin_waiting(in_flight_bytes);
     let master_response = link.send(broker, principal, command);
 
-    // The link now accounts for the part of the request that it has not sent yet.
+    // From here on, the link accounts for the memory of the request's unsent bytes. So keep only
+    // the minimum reservation.
     memory.resize(MIN_REQUEST_WEIGHT);
 
     let strip_namespace = namespace::response_translator(request);

@@ -231,8 +231,8 @@ pub(crate) fn update_and_get_group_forbidden(
         };
 
         if !readable && let Some(user) = user {
-            // The topic need not exist, and the group may exist implicitly, so nothing else has
-            // checked the lengths of their names.
+            // The topic need not exist, and the group may exist implicitly, so the lengths of their
+            // names have not been checked yet.
             validate_group(group).map_err(|error| invalid(error.to_string()))?;
             if topic.len() > MAX_RETRY_TOPIC_BYTES {
                 return Err(invalid(format!(

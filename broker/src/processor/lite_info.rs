@@ -85,7 +85,8 @@ pub(crate) fn get_lite_topic_info(
         .subscribers(parent_topic.name(), lite_topic)
         .into_iter();
 
-    // Producers choose the broker group of a lite topic by hashing its name over the parent's queues.
+    // Producers choose the broker group of a lite topic by hashing its name over the parent's
+    // queues.
     let owner = parent_topic
         .order_queues()
         .and_then(|queues| queues.owner(lite_topic));

@@ -245,8 +245,8 @@ impl RequestDispatcher {
     /// `local` is the state that belongs to `connection` alone. An immediate response is written to
     /// `out`.
     ///
-    /// A request that has to wait behind a throttled send of the same connection does not get here:
-    /// the caller queues it.
+    /// This method is not called for a request that has to wait for an earlier throttled send of
+    /// the same connection. The caller queues such a request instead.
     fn serve(
         &self,
         connection: &Arc<Connection>,
@@ -477,7 +477,8 @@ fn is_send(request_code: i32) -> bool {
     )
 }
 
-/// Whether a request has a body that may be decoded as JSON. That is any body except a message.
+/// Whether a request has a body that may be decoded as JSON, which is true of every body except a
+/// message body.
 #[inline]
 fn may_have_json_body(request: &RemotingRequestView<'_>) -> bool {
     let request_code = request.header.code;
@@ -697,9 +698,9 @@ fn serve_blocking(
     };
 
     let Some(reservation) = reserve_memory(context, principal, route, request, &command) else {
-        // The memory may be held by earlier send-back requests that wait for the quota, so try this
-        // request again later instead of refusing it. Do that only for a small request. A genuine
-        // send-back request is small, and a large request might never fit.
+        // For a send-back, the memory may be held by earlier send-backs that wait for the quota. So
+        // try the request again later instead of refusing it, but only if it is small. A genuine
+        // send-back is small, and a large request might never fit.
         let is_small = request.body.is_empty() && request.frame_len <= SMALL_BYTES;
         if waits_for_quota && is_small {
             return connection.defer_request(BACKPRESSURE_PAUSE);
@@ -719,6 +720,7 @@ fn serve_blocking(
         }
     };
 
+    // A request that does not wait for a quota goes straight to a thread pool.
     let Some(send_back_key) = send_back_key else {
         let pool = if route.is_table_scan {
             &broker.pools.table_scans
@@ -731,6 +733,8 @@ fn serve_blocking(
         return;
     };
 
+    // This is a send-back that must wait for its user's quota. If it is refused later, `out` is no
+    // longer available, so `refuse` responds on the connection.
     let refused_connection = Arc::clone(connection);
     let reply_key = request.reply_key();
     let refuse = move || {
@@ -746,8 +750,8 @@ fn serve_blocking(
     serve_within_retry_quota(context, connection, principal, send_back_key, send_back);
 }
 
-/// Serves a send-back once its user's quota allows that. If the request repeats a send-back that is
-/// still waiting, it takes the place of that one.
+/// Serves a send-back once its user's quota allows it. If the request repeats a send-back that is
+/// still waiting, the new request replaces the waiting one, which is refused.
 fn serve_within_retry_quota(
     context: &BrokerContext,
     connection: &Arc<Connection>,
@@ -770,7 +774,8 @@ fn serve_within_retry_quota(
             return;
         };
 
-        // A consumer whose connection has closed keeps the message, so no copy is needed.
+        // A consumer whose connection has closed keeps the message, so the broker need not store a
+        // copy for the retry.
         if !connection.is_open() {
             return;
         }
@@ -839,7 +844,7 @@ fn within_budget(
         return Ok(response);
     }
 
-    // A connection's first unread bytes need no memory from the budget.
+    // A connection may have up to `SMALL_BYTES` of unsent output without using the budget.
     let is_free = bytes + connection.unsent_bytes() <= SMALL_BYTES;
 
     // The reservation only tests whether there is room, and is released at once. The connection

@@ -124,7 +124,7 @@ pub(super) fn pop(
         PopAttemptOutcome::Refused(error) => error.write(request, out),
         PopAttemptOutcome::NoMessages if poll_time.is_zero() && broker.pop_leases.is_loaded() => {
             // No message is available and the consumer does not want to wait, so respond at once.
-            // The guard requires `is_loaded` because `NoMessages` is also returned while the broker
+            // This arm requires `is_loaded`, because `NoMessages` is also returned while the broker
             // is still loading the existing leases. That case goes to the next arm.
             empty_response(&pop_request, response_code::POLLING_TIMEOUT)
                 .reply_to(request)

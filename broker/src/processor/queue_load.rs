@@ -64,8 +64,8 @@ pub(super) fn defer_if_cold(
     });
     local.queue_load = Some(Arc::clone(&load));
 
-    // A send request from a queue of throttled requests is retried only by a timer, and not by the
-    // signal below. So its pause must be short.
+    // A send that was set aside by throttling is retried only by a timer, and not by the signal
+    // below. So its pause must be short.
     let max_pause = if local.throttled_sends.is_serving_queued_send() {
         BACKPRESSURE_PAUSE
     } else {

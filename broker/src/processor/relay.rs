@@ -33,7 +33,7 @@ const RELAY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the broker waits for each consumer's response to GET_CONSUMER_STATUS_FROM_CLIENT (221).
 /// The value is the same as upstream's.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
-/// The memory that it takes to ask one consumer for its status and to wait for the response.
+/// The memory that is needed to ask one consumer for its status and to wait for the response.
 const STATUS_QUERY_BYTES: usize = 2 * 1024;
 
 /// GET_CONSUMER_RUNNING_INFO (307).
@@ -78,17 +78,17 @@ pub(crate) async fn consume_message_directly(
     let sender = principal.clone();
     let required_permission = (request.code, AclActionSet::SUB);
     let read = move |broker: &Arc<BrokerState>| {
-        let read_as = |reader: &Principal| {
-            reader.read_message(broker, required_permission, Some(&group), phy_offset)
-        };
-        let Some(record) = read_as(&sender)? else {
+        let group = Some(group.as_str());
+        let Some(record) = sender.read_message(broker, required_permission, group, phy_offset)?
+        else {
             return Ok(None);
         };
 
         // The consumer will see the message. So read it once more as the consumer's user, only to
         // check that this user has the permission too.
         if let Some((authorizer, consumer)) = Authorizer::of(broker).zip(consumer) {
-            read_as(&Principal::of_client(Some(&authorizer), &consumer))?;
+            let consumer_principal = Principal::of_client(Some(&authorizer), &consumer);
+            consumer_principal.read_message(broker, required_permission, group, phy_offset)?;
         }
 
         // The record stays in memory until the consumer's connection has room for it.
@@ -248,6 +248,7 @@ pub(crate) async fn get_consumer_status(
         calls.push((member.client_id, runtime::task::spawn(query)));
     }
 
+    // Collect the responses. Their memory stays reserved until the result has been encoded.
     let mut status = GetConsumerStatusBody::default();
     let mut reservations = Vec::new();
     for (client_id, call) in calls {

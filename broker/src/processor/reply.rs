@@ -78,7 +78,7 @@ pub(crate) async fn send_reply_message(
     let is_forwarded = request.ext(FORWARDED).is_some();
     let is_first_master = !(is_forwarded && principal.may_be_forwarded());
     if is_first_master {
-        // Count everything that is pushed to the producer and whose length the sender chooses.
+        // Charge every pushed field whose length the sender controls.
         let name_bytes = header.producer_group.len() + header.default_topic.len();
         let bytes = request.body.len() + properties.len() + name_bytes;
         wait_for_send_quota(&broker, &principal, &topic, bytes).await?;

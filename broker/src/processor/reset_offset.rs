@@ -122,8 +122,9 @@ fn reset_on_server(
     // would otherwise restore the leases that are ended below.
     leases::block_until_loaded(broker)?;
 
-    // Commit the new offset of each queue, so that the next pull is told that offset. Also end the
-    // queue's leases. `change_state` then blocks until these changes are durable.
+    // Commit the new offset of each queue, so that the response to the next pull returns that
+    // offset. Also end the queue's leases. `change_state` then blocks until these changes are
+    // durable.
     let durability_result = broker.change_state(|| {
         let offsets = &broker.metadata.offsets;
         for (queue, new_offset) in new_offsets.iter() {

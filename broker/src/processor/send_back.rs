@@ -50,7 +50,7 @@ fn parse(request: &RemotingCommand) -> Result<SendBackRequest, RequestError> {
     })
 }
 
-/// Which refusals of a request are sent to its client.
+/// A policy that decides which refusals of a request are sent to the client.
 ///
 /// Go's client treats every response to a send-back as a success, and commits the message's offset
 /// (`pushConsumer.sendMessageBack`). Without a response, every client keeps the message and

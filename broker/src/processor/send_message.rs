@@ -129,8 +129,8 @@ pub(super) fn send(
                 queue_ack(local, request, stored, ack_epoch);
             }
         }
-        // A quota delays the send. The other cases cache the configuration and the topic table in
-        // `local` for the next send. Skip that here, because both may change during the delay.
+        // A quota delays the send. Unlike the other cases, do not put the configuration and the
+        // topic table back into `local`, because both may change during the delay.
         Err(SendNotAppendedReason::Deferred(delay)) => {
             return local.throttled_sends.defer(connection, request, delay);
         }

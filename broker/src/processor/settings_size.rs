@@ -11,9 +11,9 @@ use serde_json::Value;
 use super::handler::{RequestError, invalid};
 use crate::authorization::Principal;
 
-/// The memory that the settings of one topic or group may take if an ordinary user stores them.
-/// Users' shares count entries, so each entry must be small. This is enough for all attributes and
-/// a retry policy with 64 delays.
+/// The memory that the settings of one topic or group may take if an ordinary user stores them. A
+/// user's share limits only the number of entries, so each entry must be small. This limit is
+/// enough for all attributes and a retry policy with 64 delays.
 const MAX_USER_SETTINGS_BYTES: usize = 8 * 1024;
 /// The estimated memory of a string or JSON value, without its content.
 const VALUE_BYTES: usize = 32;
@@ -22,13 +22,15 @@ const OBJECT_BYTES: usize = 640;
 
 /// The settings of a topic or consumer group.
 pub(super) trait Settings {
-    /// The estimated memory of the parts that no other limit bounds.
+    /// Returns the estimated memory of these settings. Parts that have a limit of their own are not
+    /// counted.
     fn estimated_bytes(&self) -> usize;
 }
 
 impl Settings for TopicConfig {
     fn estimated_bytes(&self) -> usize {
-        // Brokers maintain these attributes, which grow with the cluster. Users cannot change them.
+        // Skip `ORDER_QUEUES` and `ORDER_WRITER`. Brokers maintain these attributes, which grow
+        // with the cluster, and users cannot change them.
         let attribute_bytes: usize = self
             .attributes
             .iter()
@@ -36,8 +38,8 @@ impl Settings for TopicConfig {
             .map(|(key, value)| text_bytes(key) + text_bytes(value))
             .sum();
 
-        // Apart from its scope, a valid mapping has at most one small item for each queue of the
-        // topic, and queues have their own share.
+        // Count only the scope of a static topic's mapping. The rest of a valid mapping is at most
+        // one small item for each queue, and a user's queues are limited separately.
         let mapping = self.mapping_detail.as_ref();
         attribute_bytes + mapping.map_or(0, |mapping| text_bytes(&mapping.scope))
     }
@@ -76,8 +78,8 @@ fn json_bytes(value: &Value) -> usize {
 /// Checks that `principal` may replace `stored_settings` with `new_settings`, which must already
 /// include the stored attributes that the request keeps.
 ///
-/// Larger settings may come from an administrator or from an existing store. An ordinary user can
-/// still change those, but cannot enlarge them.
+/// Stored settings may exceed the limit if they come from an administrator or from an existing
+/// store. An ordinary user can still change such settings, but cannot enlarge them.
 pub(super) fn check_settings_size<S: Settings>(
     principal: &Principal,
     stored_settings: Option<&S>,

@@ -44,8 +44,8 @@ pub(crate) fn get_all_consumer_offset(
 }
 
 /// Handles GET_ALL_DELAY_OFFSET (45). Our own slaves ask for a log position in addition to the
-/// offsets. If the returned offsets count a message as delivered, that message was delivered below
-/// the returned position.
+/// offsets. Every delivery that the returned offsets include is stored in the log before that
+/// position.
 pub(crate) fn get_all_delay_offset(
     broker: &Arc<BrokerState>,
     request: &RemotingCommand,

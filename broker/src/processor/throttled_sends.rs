@@ -41,7 +41,8 @@ const SEND_OVERHEAD_BYTES: usize = 256;
 pub(super) struct ThrottledSends {
     by_topic: BTreeMap<Box<str>, ThrottledSendQueue>,
     queued_bytes: usize,
-    /// When [`resume`] must be called next. This is `Some` as long as any send is waiting.
+    /// The time at which [`resume`] must be called next. This is `Some` as long as any send is
+    /// waiting.
     due_at: Option<Instant>,
     /// The throttling state of the request that is being served.
     current_send: SendAttempt,
@@ -73,7 +74,7 @@ struct ThrottledSendQueue {
     sends: VecDeque<ThrottledSend>,
     /// The number of queued sends that are not oneway, and can therefore be rejected.
     refusable_count: usize,
-    /// When the first send of the queue is retried.
+    /// The time at which the first send of the queue is retried.
     resume_at: Instant,
 }
 
@@ -150,13 +151,13 @@ impl ThrottledSendQueue {
 }
 
 impl ThrottledSends {
-    /// When [`resume`] has to be called.
+    /// Returns the time at which [`resume`] must be called next.
     #[inline]
     pub(super) fn due_at(&self) -> Option<Instant> {
         self.due_at
     }
 
-    /// How the quotas treat the send that is being served.
+    /// Returns the throttle mode of the send that is being served.
     #[inline]
     pub(super) fn mode(&self, is_oneway: bool) -> SendThrottleMode {
         if self.current_send.is_charged {
@@ -177,8 +178,8 @@ impl ThrottledSends {
         self.current_send.keeps_charge = true;
     }
 
-    /// Like [`Self::keep_charge`], for a request that is deferred before its quota check. An earlier
-    /// attempt may have charged it.
+    /// Like [`Self::keep_charge`], for a request that is deferred before its quota check. An
+    /// earlier attempt may have charged it.
     pub(super) fn keep_charge_if_charged(&mut self) {
         if self.current_send.is_charged {
             self.keep_charge();

@@ -100,8 +100,8 @@ fn create_or_change(
         .topics
         .check_room(&broker.node.config(), [name])?;
 
-    // A field that the request omits gets its default, even if the topic already exists. The
-    // exception is `attributes`: that field is a list of changes, which are applied to the current
+    // A field that the request omits gets its default, even if the topic already exists. Only the
+    // attributes are kept, because the field `attributes` is a list of changes to the current
     // attributes.
     let current_attributes = broker
         .metadata
@@ -128,6 +128,9 @@ fn create_or_change(
             request.text_or_blank("attributes"),
         )?,
     };
+
+    // Complete and check the configuration, and count the topic and its queues toward the user's
+    // share.
     add_defaults(broker, &mut config, has_super_user_rights(broker, request));
     check_config(broker, principal, &config)?;
     check_quota(broker, request, name, Some(&config))?;
@@ -216,8 +219,8 @@ pub(crate) fn update_and_create_topic_list(
 /// Adds the attributes that a topic gets implicitly.
 ///
 /// Some attributes are maintained by the brokers, and only a super user can change them. Tools that
-/// copy a topic send these attributes too. So if the topic already exists, a change to them by
-/// another user is ignored rather than rejected.
+/// copy a topic send these attributes too. So if an existing topic is updated by anyone but a super
+/// user, changes to these attributes are ignored rather than rejected.
 fn add_defaults(broker: &BrokerState, config: &mut TopicConfig, is_super_user: bool) {
     let old_topic = broker.metadata.topics.get(&config.topic_name);
     if !is_super_user && let Some(topic) = &old_topic {

@@ -182,9 +182,9 @@ fn unread_count(broker: &BrokerState, group: &str, topic: &str) -> i64 {
     queue_ids(broker, topic).map(unread_in_queue).sum()
 }
 
-/// Returns the number of *unclaimed* messages in each topic that has any. These are messages that
-/// someone may still need, but that count as unread for no current consumer group. System topics
-/// are omitted.
+/// Returns the number of *unclaimed* messages in each topic that has any. Someone may still need
+/// these messages, although they are not in the backlog of any current consumer group. System
+/// topics are omitted.
 ///
 /// - In a topic that no group reads, the unclaimed messages are those that the slowest former
 ///   reader has not consumed. If the topic never had a reader, all messages are unclaimed.

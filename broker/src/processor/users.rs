@@ -149,7 +149,7 @@ fn is_by_super_user(broker: &BrokerState, request: &RemotingCommand) -> bool {
     });
 
     // A forwarding broker names the original client in these fields. That broker has already
-    // checked the client's signature, so any secret is accepted here.
+    // checked the client's signature, so the client's secret is not checked again here.
     let original_client = request
         .ext(PRINCIPAL_ADDRESS)
         .map(|_| users.authenticate(request.ext(PRINCIPAL_USER), |_| true));

@@ -138,7 +138,8 @@ impl Consumer<'_> {
         // messages. If it is also at or past `fork`, the consumer has crossed all forks.
         let was_offered = forks.was_offered(self.address, self.topic, self.queue_id, offset);
         if was_offered && offset >= fork.end_offset {
-            // Besides its own offset, an `UncrossedFork` carries the id of the log's newest fork.
+            // `fork` is the oldest uncrossed fork, but also carries the id of the newest one.
+            // Crossing the newest fork crosses all of them.
             let newest_fork_of_log = fork.newest;
             state_log.cross_fork(&consumer, newest_fork_of_log);
             return None;
@@ -196,10 +197,10 @@ pub(super) fn resume_offset(job: &ValidatedPullRequest) -> Option<i64> {
     Some(resume_offset)
 }
 
-/// If the consumer has a fork ahead and `next_offset` is at or past that fork, records that the
-/// consumer has crossed the fork. `next_offset` is the offset that the pull response gives the
-/// consumer for its next pull. Reaching the fork counts as crossing it, even if the queue has no
-/// message after the fork yet.
+/// Records that the consumer has crossed its next fork, if there is one and `next_offset` is at or
+/// past it. `next_offset` is the offset that the pull response gives the consumer for its next
+/// pull. Reaching the fork counts as crossing it, even if the queue has no message after the fork
+/// yet.
 #[inline]
 pub(super) fn cross_if_reached(broker: &BrokerState, job: &ValidatedPullRequest, next_offset: i64) {
     if let Some(ahead) = &job.fork

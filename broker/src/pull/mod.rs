@@ -198,7 +198,8 @@ pub(crate) fn serve(
             let timeout = job.suspend_timeout.unwrap_or_default();
             let deadline = Instant::now() + timeout;
             let max_pulls = usize::try_from(broker.node.config().max_long_polls).unwrap_or(0);
-            // Only ordinary users have a share of the memory.
+            // The limit for each user applies only to ordinary users. They are the only users with
+            // a share of the memory, so `user_memory` identifies them.
             let user_cap = match job.user_memory {
                 Some(_) => broker.user_caps.waiting_pulls,
                 None => usize::MAX,
@@ -330,9 +331,9 @@ fn read_cold(broker: &Arc<BrokerState>, connection: &Arc<Connection>, job: Valid
     read_from_disk(broker, connection, job, false, None);
 }
 
-/// A large response needs *room*: its turn to write to the connection, and a reservation of memory.
-/// This function waits in a new task until there is room for a response of `bytes`. The task then
-/// reads the messages of the pull `job`, and responds.
+/// Spawns a task that waits until there is room for a response of `bytes`, then reads the messages
+/// of the pull `job` and responds. A large response has *room* once it has its turn to write to the
+/// connection, and a memory reservation.
 ///
 /// Responds with SYSTEM_BUSY if too many pulls are already waiting, or if there is no room within
 /// [`MAX_MEMORY_WAIT`].
@@ -707,11 +708,11 @@ fn verdict(
             broker.metadata_sync.is_master_reachable(),
             broker.node.config().offset_check_in_slave,
         ),
-        // This broker is not a slave, and the consumer's offset is past the end of the queue, so
-        // the verdict would move the consumer back. But the offset may be right. The consumer may
-        // have read from a new master that has replaced this broker, or from a follower that makes
-        // messages visible sooner. To keep the offset, respond like a slave that cannot reach its
-        // master.
+        // If the consumer's offset is past the end of the queue, the verdict would move the
+        // consumer back. But the offset may be right, even though this broker is not a slave. The
+        // consumer may have read from a new master that has replaced this broker, or from a
+        // follower that makes messages visible sooner. To keep the offset, respond like a slave
+        // that cannot reach its master.
         _ if verdict.next_begin_offset < job.queue_offset
             && may_have_read_elsewhere(broker, job) =>
         {
@@ -729,9 +730,10 @@ fn verdict(
     }
 }
 
-/// Whether a consumer's offset may be past the end of this master's queue although no message was
-/// lost. The consumer may have read from a new master that has replaced this broker. It may also
-/// have read from a follower that makes committed messages visible sooner than this master does.
+/// Returns true if the consumer may have read further on another broker. Its offset can then be
+/// past the end of this master's queue although no message was lost. The consumer may have read
+/// from a new master that has replaced this broker. It may also have read from a follower that
+/// makes committed messages visible sooner than this master does.
 #[cold]
 fn may_have_read_elsewhere(broker: &BrokerState, job: &ValidatedPullRequest) -> bool {
     crate::forward::may_be_replaced(broker) || job.queue_offset <= job.queue.end_offset()
@@ -838,8 +840,8 @@ fn finish_or_send_response(
 
     // Look for a buffer that already holds the same records. Responses with identical records end
     // at the same offset of the same queue, so the queue and that offset form the key. The queue is
-    // identified by its address in memory. Users do not share buffers, because a user who does not
-    // read would keep another user's memory occupied.
+    // identified by its address in memory. Users do not share buffers, because a user who stops
+    // reading responses would keep another user's memory occupied.
     let shared_buffers = &broker.pools.shared_response_buffers;
     let queue_address = Arc::as_ptr(&job.queue) as usize;
     let records_key = (memory_pool.id(), queue_address, result.next_begin_offset);

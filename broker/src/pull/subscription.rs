@@ -37,8 +37,8 @@ const TAG: &str = "TAG";
 const SQL92: &str = "SQL92";
 /// Longest wait that a pull may ask for; clients ask for 15 to 20 s and give up after 30 s.
 const MAX_SUSPEND: Duration = Duration::from_secs(120);
-/// The longest time for which a pull waits if its filter may have skipped messages. The offset of
-/// such a pull is ahead of the committed offset.
+/// The longest time for which a pull waits if its filter may have skipped messages. A pull may have
+/// skipped messages if its offset is ahead of the group's committed offset.
 ///
 /// A push consumer commits past skipped messages only after a pull returns nothing. Until then, the
 /// skipped messages look like a backlog, so the pull should return soon.
@@ -116,8 +116,8 @@ pub(crate) fn check(
     let queue = open_queue(broker, &topic, queue_id)?;
 
     // Only a master commits the consumer offset in the request. An offset past the end of the queue
-    // may show that the consumer has read messages that were since lost. The later read uses that
-    // hint.
+    // may show that the consumer has read messages that were since lost. `has_committed_past_end`
+    // passes that hint on to the code that reads the messages.
     let should_commit = header.sys_flag & flag::COMMIT_OFFSET != 0 && role == ReplicaRole::Master;
     let has_committed_past_end = should_commit && header.commit_offset > queue.max_offset();
 
@@ -482,10 +482,9 @@ fn registered_filter(
         ));
     };
 
-    // The pull carries the version of the consumer's subscription. If the registered subscription
-    // has a lower version, it is stale. The exception is that a heartbeat on this connection has
-    // already reported the pull's version. The lower version may then come from another member
-    // whose clock is behind.
+    // The pull carries the version of the consumer's subscription. A registered subscription with a
+    // lower version is stale, unless a heartbeat on this connection has already reported the pull's
+    // version. In that case, the lower version may come from another member whose clock is behind.
     let is_stale = subscription.sub_version < header.sub_version
         && !members.has_reported_version(connection.id(), &header.topic, header.sub_version);
     if is_stale {

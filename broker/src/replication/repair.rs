@@ -34,15 +34,17 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause before the members are asked again about a range that is still corrupted.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The scrubber leaves the disk to returning consumers for this long after a start.
+/// How long the scrubber waits after the broker has started, so that it does not compete for the
+/// disk with reconnecting consumers.
 const SCRUB_START_DELAY: Duration = Duration::from_mins(1);
 /// How many bytes the scrubber verifies between two pauses.
 const SCRUB_STEP_BYTES: u64 = 1 << 20;
 /// The longest pause between two steps of the scrubber, so that a small log is verified soon.
 const MAX_SCRUB_PAUSE: Duration = Duration::from_secs(1);
 
-/// Serves [`HA_READ_LOG`]. The response has the bytes from the position `from` on. It ends at `to`,
-/// or earlier at the end of a file or of the log, and is empty if the log lacks `from`. May block.
+/// Serves [`HA_READ_LOG`]. The response has the log bytes in `from..to`, but may end early, for
+/// example at the end of a file or of the log. It is empty if the log does not contain `from`. May
+/// block.
 pub(crate) fn read_log(broker: &Arc<BrokerState>, request: &RemotingCommand) -> RemotingCommand {
     let refuse = |remark: String| RemotingCommand::error(response_code::SYSTEM_ERROR, remark);
     let position = |name| request.ext(name)?.parse::<u64>().ok();
@@ -67,6 +69,8 @@ pub(crate) fn read_log(broker: &Arc<BrokerState>, request: &RemotingCommand) -> 
     if has_position && let Err(error) = store.read_range(from, max_bytes, &mut bytes) {
         return refuse(store::error_chain(&error));
     }
+
+    // After a truncation during the read, the bytes may not match `confirm_offset`.
     if store.truncation_count() != truncation_count {
         return refuse("the log has just been truncated".to_owned());
     }
@@ -114,7 +118,7 @@ impl LogRepair {
             .on_corruption(Box::new(move || has_new_range.notify_one()));
     }
 
-    /// Repairs or gives up each corrupted range. Never returns.
+    /// Repairs each corrupted range, or gives the range up as lost. Never returns.
     pub(crate) async fn run(&self, dledger: Option<&DLedgerHandle>) {
         loop {
             let ranges = self.broker.store.corruption_report().awaiting_repair;
@@ -142,17 +146,22 @@ impl LogRepair {
         }
     }
 
-    /// Repairs at least a part of a range, or gives the range up. Returns false if that has to wait
-    /// for a member that may have an intact copy.
+    /// Repairs at least a part of a corrupted range, or gives the range up as lost. Returns false
+    /// if neither is possible yet, because a member that may have an intact copy has not provided
+    /// it.
     async fn resolve(
         &self,
         corrupted: &CorruptedRange,
         members: &OtherMembers,
     ) -> Result<bool, StoreError> {
         let start = corrupted.range.start;
+
+        // There is no plan if the range is no longer corrupted.
         let Some(plan) = self.on_store(move |store| store.plan_repair(start)).await? else {
             return Ok(true);
         };
+
+        // Try the copy in this broker's own cache before asking other members.
         if let Some(copy) = self.broker.store.cached_copy(&plan)
             && self.repair(&plan, copy).await? == RepairOutcome::Repaired
         {
@@ -179,6 +188,8 @@ impl LogRepair {
         }
         drop(copies);
 
+        // No member has provided an intact copy. Give the range up, unless a member may still have
+        // one and `maxRepairWaitSeconds` has not passed. A negative setting waits forever.
         let max_wait_seconds = self.broker.node.config().max_repair_wait_seconds;
         let has_waited_enough = u64::try_from(max_wait_seconds)
             .is_ok_and(|seconds| corrupted.age >= Duration::from_secs(seconds));
@@ -213,7 +224,8 @@ impl LogRepair {
         })
     }
 
-    /// Returns as much of the start of `range` as a member has, and the member's confirm offset.
+    /// Reads `range` from the log of the member at `address`. Returns the bytes, which may end
+    /// early, and the lowest confirm offset that the member has reported during the read.
     async fn fetch(&self, address: &str, range: Range<u64>) -> Option<(Vec<u8>, u64)> {
         let mut bytes = Vec::new();
         let mut lowest_confirm_offset = u64::MAX;
@@ -242,6 +254,8 @@ impl LogRepair {
         Some((bytes, lowest_confirm_offset))
     }
 
+    /// Finds the other members of the group. They are listed in the Raft membership or in the
+    /// controller's state. With fixed roles, they have to be discovered.
     async fn other_members(&self, dledger: Option<&DLedgerHandle>) -> OtherMembers {
         let broker = &self.broker;
         if broker.node.settings.dledger.is_some() {
@@ -271,8 +285,9 @@ impl LogRepair {
         }
     }
 
-    /// With fixed roles, no list of the members exists. The name servers know those that are
-    /// running, and the settings show how many there are at least.
+    /// Finds the other members of a group with fixed roles, which has no membership list. The name
+    /// servers supply the running members, and the settings give a lower bound for the number of
+    /// members.
     async fn other_members_with_fixed_roles(&self) -> OtherMembers {
         let broker = &self.broker;
         let config = broker.node.config();
@@ -294,6 +309,8 @@ impl LogRepair {
         client_addresses.extend(broker.replicas.slave_addresses());
         client_addresses.remove(&broker.node.address());
 
+        // The list is complete only if it has as many other members as `totalReplicas` and the
+        // recently connected slaves suggest. A slave or a synchronous master expects at least one.
         let expected_count = (config.total_replicas.unsigned_abs() as usize)
             .saturating_sub(1)
             .max(usize::from(config.broker_role != BrokerRole::AsyncMaster))
@@ -327,7 +344,8 @@ pub(crate) async fn scrub(broker: &BrokerState) {
         let started_at = Instant::now();
         let mut remaining = on_store(store, MessageStore::begin_scrub).await;
 
-        // The pause is that of a pass over the whole log, even if this pass continues another.
+        // Choose the pause between steps so that a pass over the whole log takes at most
+        // `interval`. Use the same pause if this pass only finishes one that a restart interrupted.
         let log_bytes = remaining.end.saturating_sub(store.min_phy_offset());
         let step_count = log_bytes.div_ceil(SCRUB_STEP_BYTES).max(1);
         let pause = interval.div_f64(step_count as f64).min(MAX_SCRUB_PAUSE);
@@ -346,7 +364,8 @@ pub(crate) async fn scrub(broker: &BrokerState) {
             sleep_until(next_step_at).await;
         }
 
-        // The earlier part of the log was verified at an unknown time, so do not wait in that case.
+        // Wait for the next pass, unless this pass only finished an interrupted one. In that case,
+        // it is unknown when the earlier part of the log was verified.
         if is_whole_log {
             sleep_until(started_at + interval).await;
         }

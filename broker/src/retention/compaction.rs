@@ -92,9 +92,9 @@ struct LowYieldBackoff {
 impl LowYieldBackoff {
     /// Records that `deletable` bytes can be deleted after `copied` bytes were copied.
     ///
-    /// Both values are added to running totals. Once the deletable bytes reach `log_bytes`, the
-    /// size of the whole log, the totals are reset. A pause then begins if more than three quarters
-    /// of the deletable bytes had to be copied.
+    /// Both values are added to running totals. Once the deletable total reaches `log_bytes`, the
+    /// size of the whole log, the totals are evaluated and reset: compaction pauses if more than
+    /// three quarters of the deletable bytes had to be copied.
     fn record(&mut self, deletable: u64, copied: u64, log_bytes: u64, now: Duration) {
         self.deletable_bytes += deletable;
         self.copied_bytes += copied;
@@ -535,11 +535,14 @@ impl CompactionService {
 /// The number of leading `records` that are copied in one batch; at least one.
 fn batch_len(records: &[NewestKeyRecord]) -> usize {
     let mut bytes = 0;
-    let fits = |record: &&NewestKeyRecord| {
+    let mut count: usize = 0;
+    for record in records.iter().take(BATCH_RECORDS) {
         bytes += u64::from(record.size);
-        bytes <= BATCH_BYTES
-    };
-    let count = records.iter().take(BATCH_RECORDS).take_while(fits).count();
+        if bytes > BATCH_BYTES {
+            break;
+        }
+        count += 1;
+    }
     count.max(1)
 }
 

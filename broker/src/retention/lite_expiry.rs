@@ -22,7 +22,7 @@ const REMOVALS_PER_STEP: usize = 8192;
 pub(crate) struct LiteTopicExpiryScanner {
     /// The time at which this master began to serve consumers, on the monotonic clock.
     serving_consumers_since: Option<Duration>,
-    /// When the last search began, on the monotonic clock.
+    /// The time at which the last search began, on the monotonic clock.
     last_scan_at: Option<Duration>,
     /// The parent topics that the current search has not finished scanning, each with the position
     /// at which its scan continues.

@@ -1,7 +1,8 @@
 //! Limits the light queues of one batch.
 //!
-//! A batch is appended without a pause. Each of its light queues may have to be created, and gets
-//! an entry for each message, so a short request could otherwise occupy the event loop for long.
+//! A batch is appended without yielding to other tasks. Each of its light queues may have to be
+//! created, and gets an entry for each message. Without a limit, a short request could therefore
+//! occupy the event loop for a long time.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +10,8 @@ use protocol::response_code;
 
 use crate::request_error::RequestError;
 
-/// The maximum number of different light queues in one batch. A single message cannot name more.
+/// The maximum number of different light queues in one batch. A single message cannot list more
+/// queues than this.
 const MAX_QUEUES: usize = 4_096;
 /// The maximum number of entries that one batch adds to all its light queues together.
 const MAX_ENTRIES: usize = 16_384;

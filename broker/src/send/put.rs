@@ -60,16 +60,17 @@ use crate::request_error::RequestError;
 /// The maximum size of a message's properties, in bytes. The limit comes from upstream, which
 /// stores the length of the properties as a signed 16-bit integer.
 pub(crate) const MAX_PROPERTIES_BYTES: usize = 32_767;
-/// Longer properties in a request's header are refused before they are examined. The margin allows
-/// for properties that the broker removes.
+/// The size above which the properties in a request's header are refused without being examined. It
+/// is higher than [`MAX_PROPERTIES_BYTES`], because the broker may still remove some properties.
 const HEADER_PROPERTIES_LIMIT: usize = 2 * MAX_PROPERTIES_BYTES;
 /// Number of queues of a dead-letter topic.
 const DLQ_QUEUES: i32 = 1;
 /// Maximum number of messages in one batch. Without a limit, one frame with empty messages could
 /// create a million records.
 const MAX_BATCH_MESSAGES: usize = 65_536;
-/// A batch of more than this many bytes can have so many messages that appending them takes tens of
-/// milliseconds. Another thread serves the other connections during that time.
+/// The size above which a batch is appended in `block_in_place`, so that another thread serves the
+/// other connections meanwhile. Such a batch can have so many messages that appending them takes
+/// tens of milliseconds.
 const LARGE_BATCH_BYTES: usize = 128 << 10;
 /// The two bits of `sysFlag` that mark a message of a transaction.
 const TRANSACTION_BITS: i32 = 0xC;
@@ -85,7 +86,8 @@ pub(crate) struct ProducerSendRequest<'a> {
     pub(crate) is_batch: bool,
     /// Whether the header's `maxReconsumeTimes` overrides the retry limit of the consumer group.
     pub(crate) uses_max_reconsume_times: bool,
-    /// What this request adds to the bytes in flight. That is 0 if no response waits for the log.
+    /// The number of bytes that this request adds to the bytes in flight. It is 0 if no response
+    /// waits for the log.
     pub(crate) in_flight_bytes: usize,
     /// The total size of this connection's requests that are not answered yet.
     pub(crate) connection_in_flight_bytes: usize,
@@ -425,8 +427,8 @@ impl<'a> MessageAppender<'a> {
         let text_at = |range: Range<usize>| plain_text(&properties[range]);
         let waiting_topic;
         let (stored_topic, stored_queue_id, tags_code) = if delay_level > 0 {
-            // The schedule topic has one queue for each delay level. In its consume queues, the tags code
-            // holds the delay instead of a hash of the tags.
+            // The schedule topic has one queue for each delay level. In its consume queues, the
+            // tags code holds the delay instead of a hash of the tags.
             waiting_topic =
                 system_topic(self.broker, SCHEDULE_TOPIC).map_err(|e| self.map_put_error(&e))?;
             let delay_ms = self.broker.schedule.levels().delay_ms(delay_level);
@@ -463,10 +465,13 @@ impl<'a> MessageAppender<'a> {
             keys: text_at(scanned.keys)?,
         };
 
+        // A message that has to wait counts toward its sender's share of such messages. Check for
+        // room before the append, and count the message after it.
         let sender = request.principal();
         let waiting_share = if creation == Creation::Deferred {
-            // The delivery time or delay level of a half message takes effect when the message is
-            // committed. A commit cannot be refused, so the message is counted now.
+            // A half message may also have a delivery time or a delay level, which takes effect
+            // when the transaction is committed. The broker cannot refuse that commit, so count the
+            // delay toward the share now.
             let due_ms = if is_half_message {
                 self.timer_slot(message.properties).ok().flatten()
             } else {
@@ -489,8 +494,8 @@ impl<'a> MessageAppender<'a> {
         }
         quotas::charge_index_entries(self.broker, sender, &topic, &message);
 
-        // In the statistics, a half message counts for the half topic now, and for its real topic only
-        // when it is committed.
+        // In the statistics, a half message counts for the half topic now, and for its real topic
+        // only when it is committed.
         let counted_topic = if is_half_message {
             stored_topic
         } else {
@@ -871,10 +876,11 @@ impl<'a> MessageAppender<'a> {
         }
         close_properties(buffer);
 
-        // The new key is the last value. Only a separator follows it.
         if scanned.unique_key.is_empty() {
             let key = self.broker.node.next_unique_key();
             push_property(buffer, "UNIQ_KEY", key.as_bytes());
+
+            // The new key is at the end of the buffer, followed only by a one-byte separator.
             let key_end = buffer.len() - 1 - start;
             scanned.unique_key = key_end - key.len()..key_end;
         }
@@ -1048,7 +1054,8 @@ impl<'a> MessageAppender<'a> {
         let topic_limit_check = topics.check_room(self.config, [name]);
         let user = request.principal().ordinary_user();
         if topic_limit_check.is_ok() {
-            // A send that cannot create its topic must not take any of the user's share.
+            // Count the new topic toward the user's share only if the default topic can serve as
+            // its template. A send that cannot create its topic must not use up any of that share.
             let template = topics.get(params.default_topic);
             if let Some(template) = template
                 && template.config.perm & perm::INHERIT != 0

@@ -21,7 +21,8 @@ use crate::request_error::{RequestError, busy};
 /// this limit, a further send is rejected if it would have to wait.
 pub(crate) const MAX_THROTTLED_BYTES: usize = 4 << 20;
 
-/// The number of keys of a message whose index entries are not charged to the quotas.
+/// The number of keys that a message may have before the index entries of further keys are charged
+/// to the quotas.
 const FREE_KEYS: usize = 32;
 /// The size of a key's entry in an index file.
 const INDEX_ENTRY_BYTES: usize = 20;

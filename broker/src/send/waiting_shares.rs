@@ -1,4 +1,5 @@
-//! Applies the users' shares of background work to messages that wait for their delivery.
+//! Limits the waiting messages of each user: timer messages, messages with a delay level, and half
+//! messages. These messages cause background work, of which each ordinary user gets only a share.
 
 use std::sync::Arc;
 
@@ -11,7 +12,8 @@ use store::PutMessage;
 use crate::authorization::Principal;
 use crate::request_error::RequestError;
 
-/// The room that an ordinary user's waiting message needs, from its admission until it is appended.
+/// The part of an ordinary user's share that one waiting message needs. This value exists from the
+/// time the message is admitted until it is appended.
 pub(super) struct WaitingShare {
     transaction: Option<SharePermit>,
     timer: Option<ScheduledRecord>,
@@ -86,7 +88,8 @@ impl WaitingShare {
     }
 }
 
-/// Fails if the sender has used up its share of the timer messages that are due with `record`.
+/// Fails if the sender has used up its share of the timer messages that are due together with
+/// `record`.
 pub(super) fn check_timer_share(
     broker: &BrokerState,
     sender: &Principal,

@@ -1,4 +1,5 @@
-//! A producer commits a half message or rolls it back (upstream `EndTransactionProcessor`).
+//! Handles the request with which a producer commits a half message or rolls it back (upstream
+//! `EndTransactionProcessor`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -83,9 +84,9 @@ pub(crate) fn end_in_memory(
     }
 }
 
-/// Like [`end_in_memory`], but for a half message that is on disk, is unknown to the table of half
-/// messages, or is committed to a [cold queue](crate::cold_queues). This function blocks, and it
-/// writes the log itself.
+/// Appends the commit or rollback when [`end_in_memory`] cannot. That is the case if the half
+/// message is on disk, if the table of half messages does not know it, or if its real queue is
+/// [cold](crate::cold_queues). This function blocks, and it writes the log itself.
 pub(crate) fn end_from_disk(
     broker: &Arc<BrokerState>,
     request: &Authorized<EndTransactionRequest>,
@@ -133,8 +134,9 @@ fn end(
         return Ok(None);
     }
 
-    // A commit stores the whole message again, so it needs room in the user's share of the records
-    // that wait to be replicated. After a refusal, a transaction check asks the producer again.
+    // A commit stores the whole message again, so it counts towards the user's share of the
+    // replication backlog. If that share is used up, refuse the commit. A later transaction check
+    // then asks the producer again.
     let backlog = if is_commit {
         BackloggedSend::of(appender.broker, appender.config, request.principal())
     } else {

@@ -111,10 +111,10 @@ impl MessageAppender<'_> {
                 let table = &self.broker.half_messages;
                 Ok(table.finish_undecided(half.offset, half_queue_end(self.broker)))
             }
-            // A half message this old must have been replaced by a copy, yet no op message records
-            // a move. So the copy was made by Apache's broker or by a slave acting as master. Such
-            // a copy does not refer to this message. Refuse the decision, because otherwise both
-            // this message and the copy could be committed, and consumers would get a duplicate.
+            // A half message this old must have been replaced by a copy. No op message records the
+            // move, so the copy was made by Apache's broker or by a slave acting as master, and
+            // does not refer to this message. Refuse the decision. Otherwise both this message and
+            // the copy could be committed, and consumers would get a duplicate.
             HalfMessageState::Open => Err(RequestError::system_error(
                 "this half message was replaced by a copy: only the answer to a check counts",
             )),
@@ -234,7 +234,7 @@ pub(super) enum HalfMessageMoveReason {
     Check(i32),
     /// The message is copied to the end of the half queue, without a check. This is needed if the
     /// message would soon be deleted with the oldest log files. It is also needed if the open
-    /// message prevents the committed offsets from advancing.
+    /// message holds back the consumer offsets of the half queue and the op queue.
     Forward,
     /// The broker gives up checking the message, and moves it to TRANS_CHECK_MAX_TIME_TOPIC.
     GiveUp,
@@ -437,9 +437,9 @@ fn resume_failed(reason: &str) -> RequestError {
     ))
 }
 
-/// The op messages for one half message. If the half message is a copy, they name two queue
-/// offsets: that of the copy and that of its original. Each offset gets its own op message, because
-/// RocketMQ 4.9 reads only one offset per op message.
+/// The op messages for one half message. If the half message is a copy, both its own queue offset
+/// and the original's offset must be marked. Each offset gets its own op message, because RocketMQ
+/// 4.9 reads only one offset per op message.
 struct OpMessages {
     bodies: SmallVec<String, 2>,
     properties: Cow<'static, str>,

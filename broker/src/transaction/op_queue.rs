@@ -142,8 +142,8 @@ pub(super) fn logged_state(
 
         // `half` may be a copy of an original half message. Both then belong to the same
         // transaction, so the transaction is finished if either of them is `Finished`. Any other
-        // state counts only if it is about `half` itself, and a later op message may still replace
-        // it.
+        // state applies only if the op message names `half` itself, and a later op message may
+        // still change that state.
         let op = MessageRecordView::parse(&bytes).map_err(|_| unreadable())?;
         for (offset, state) in op_states(&op) {
             let is_about_half = offset == half.queue_offset;

@@ -1,6 +1,6 @@
 //! Checks open transactions on a master. One thread finds the open half messages, asks their
-//! producers for a decision (CHECK_TRANSACTION_STATE), and commits the offsets of the half queue
-//! and the op queue.
+//! producers for a decision (CHECK_TRANSACTION_STATE), and advances the consumer offsets of the
+//! half queue and the op queue. These offsets mark how far all transactions are settled.
 //!
 //! The thread reads a half message from the log only when its producer may have to be asked.
 //!
@@ -40,18 +40,19 @@ use crate::append::half_message::{
 };
 use crate::authorization::{Authorizer, Principal, publish_resource};
 
-/// The consumer group that commits the offsets of the half queue and the op queue.
+/// The consumer group under which the broker stores its progress in the half queue and the op
+/// queue.
 pub(crate) const GROUP: &str = "CID_RMQ_SYS_TRANS";
-/// The interval at which the offsets of the half queue and the op queue are committed. A broker
-/// that restarts after `kill -9` reads the op messages of the last few intervals again.
+/// The interval at which the consumer offsets of the half queue and the op queue are advanced. A
+/// broker that restarts after `kill -9` reads the op messages of the last few intervals again.
 const ADVANCE_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of half messages that are checked and copied in one batch.
 const BATCH_MESSAGES: usize = 64;
 /// The size at which a batch of half messages is full.
 const BATCH_BYTES: usize = 1 << 20;
 /// If this many half messages follow an open half message, the open one is copied to the end of the
-/// queue. The committed offsets can then move past its old position. The limit is higher while
-/// many messages wait ([`WaitingHalfMessages::following_allowance`]).
+/// queue. The consumer offsets can then move past its old position. The limit is higher while many
+/// messages wait ([`WaitingHalfMessages::following_allowance`]).
 const MAX_FOLLOWING_MESSAGES: i64 = 200_000;
 /// Pause after an error.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
@@ -59,31 +60,32 @@ const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// check requests one after the other, and drops them if more than 2,000 are waiting
 /// (`checkRequestHoldMax`).
 const PAUSE_PER_CHECK: Duration = Duration::from_micros(200);
-/// A producer is too busy to be asked once its unsent bytes reach the size of the memory pool for
-/// responses, divided by this number. Another producer of its group is asked instead, or the check
-/// waits for the next round. So a producer that reads nothing cannot use up the memory that the
-/// checks of other producers need.
+/// The number of equal shares into which the memory pool for responses is divided. A producer whose
+/// unsent bytes fill one share is too busy to be asked. Another producer of its group is asked
+/// instead, or the check waits for the next round. So a producer that reads nothing cannot use up
+/// the memory that the checks of other producers need.
 const RESPONSE_MEMORY_SHARES: usize = 8;
 /// A producer with this many unsent bytes is too busy to be asked, even if
 /// [`RESPONSE_MEMORY_SHARES`] would allow more on a broker with a large memory budget.
 const MAX_UNSENT_BYTES: usize = 16 << 20;
-/// Once this many shares of the memory for responses are in use, only producers that have read
-/// their earlier checks are asked. Checks for gRPC producers may fill only half of that memory, so a
-/// few producers that read nothing would otherwise leave no room for the others.
+/// The number of [shares](RESPONSE_MEMORY_SHARES) of the response memory that may be in use before
+/// slow producers are skipped. From then on, only producers that have read their earlier checks are
+/// asked. Checks for gRPC producers may fill only half of that memory, so a few producers that read
+/// nothing would otherwise leave no room for the others.
 const SHARES_FOR_SLOW_PRODUCERS: usize = 2;
 
 /// How long to wait until copies of half messages are on disk.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// After a half message is finished, [`broker_core::transaction::HalfMessageTable::advance`] must
-/// be called this many times before the committed offsets move past that message.
+/// be called this many times before the consumer offsets move past that message.
 pub(crate) const ADVANCES_TO_PASS: usize = 3;
 
 /// Whether this part of the log may be deleted. It may be deleted only if all half messages in it
 /// are known to be finished or moved.
 ///
-/// This is known for the half messages before the committed offset of the half queue. Slaves have
-/// that offset too, so the check also works on a slave. If the check fails on a master, the master
-/// arranges for the open half messages to be copied to the end of the log.
+/// All half messages before the consumer offset of the half queue are finished or moved. Slaves
+/// have that offset too, so this function also works on a slave. If the result is false on a
+/// master, the master arranges for the open half messages to be copied to the end of the log.
 pub(crate) fn can_release(broker: &BrokerState, log: &Range<u64>) -> bool {
     let committed = broker.metadata.offsets.query(GROUP, TRANS_HALF_TOPIC, 0);
     let Ok(entries) =
@@ -112,7 +114,7 @@ pub(crate) struct TransactionCheckService {
 /// The state that the check thread keeps between two calls of [`TransactionCheckService::step`].
 struct CheckWorkerState {
     waiting: WaitingHalfMessages,
-    /// When producers were last asked, on the monotonic clock.
+    /// The time at which the last round of checks began, on the monotonic clock.
     last_check_at: Duration,
     /// On an acting master: whether the last step failed to send a half message to another master.
     is_remote_escape_failing: bool,
@@ -176,7 +178,7 @@ impl TransactionCheckService {
     /// 1. Loads the table of open half messages from these queues, if necessary.
     /// 2. Checks the open transactions, if a round of checks is due.
     /// 3. Moves open half messages out of the log files that retention wants to delete.
-    /// 4. Commits the offsets up to which the two queues are settled.
+    /// 4. Advances the consumer offsets, up to which the two queues are settled.
     fn step(&self, worker: &mut CheckWorkerState) -> NextStep {
         let clock = &self.state.node.clock;
         let table = &self.state.half_messages;
@@ -232,7 +234,8 @@ impl TransactionCheckService {
         NextStep::After(until_next_round.min(ADVANCE_INTERVAL))
     }
 
-    /// Releases the users' shares of the transactions that have ended without a decision.
+    /// Stops charging users for transactions that have ended without a decision, for example
+    /// because the broker has given up on them.
     fn release_ended_shares(&self) {
         let table = &self.state.half_messages;
         let is_open = |offset: i64| !table.open_offsets(offset, offset + 1, 1).is_empty();
@@ -258,7 +261,7 @@ impl TransactionCheckService {
         // notices that `generation` is outdated, and rejects the result.
         let generation = half_messages.invalidate();
 
-        // Begin at the committed offsets, clamped to the queues: everything before them is settled.
+        // Begin at the consumer offsets, clamped to the queues: everything before them is settled.
         let committed_offset = |topic| {
             let min = store.min_offset(topic, 0);
             let max = store.max_offset(topic, 0);
@@ -324,9 +327,9 @@ impl TransactionCheckService {
     /// Returns the op queue offset at which loading must start. This is the offset of the earliest
     /// op message that may refer to an unsettled or escaped half message.
     ///
-    /// The committed op offset is not always a safe start, because it may lie after that op
-    /// message. There are two reasons: the half offset and the op offset are not committed
-    /// together, and Apache's broker uses a different rule to commit them.
+    /// The op queue's consumer offset is not always a safe start, because it may lie after that op
+    /// message. There are two reasons: the consumer offsets of the two queues are not stored
+    /// together, and Apache's broker advances them by a different rule.
     fn first_op_to_load(&self, committed: &TransactionConsumerOffsets) -> i64 {
         let escaped_ranges = self.state.half_messages.escaped_offsets();
         let first_half = escaped_ranges
@@ -401,9 +404,9 @@ impl TransactionCheckService {
 
     /// Lets retention delete the log before `position`.
     ///
-    /// Retention must keep every half message at or after the committed offset of the half queue,
+    /// Retention must keep every half message at or after the consumer offset of the half queue,
     /// and that offset cannot pass an open half message. So this function copies the open half
-    /// messages that lie before `position` to the end of the log. Then it advances the committed
+    /// messages that lie before `position` to the end of the log. Then it advances the consumer
     /// offset past the originals.
     fn release_log_before(&self, position: u64) -> Result<(), PutError> {
         let store = &self.state.store;
@@ -431,7 +434,7 @@ impl TransactionCheckService {
         }
         self.execute_batch(&batch)?;
 
-        // Once the copies are on disk, the committed offset may pass the originals. That offset
+        // Once the copies are on disk, the consumer offset may pass the originals. That offset
         // advances in stages, so passing a message takes `ADVANCES_TO_PASS` calls.
         if store.wait_flushed(store.appended_offset(), FLUSH_TIMEOUT) {
             (0..ADVANCES_TO_PASS).for_each(|_| self.advance_committed_offsets());
@@ -477,7 +480,8 @@ impl TransactionCheckService {
         Ok(())
     }
 
-    /// Commits new offsets of half queue and op queue, if there are any.
+    /// Advances the consumer offsets of the half queue and the op queue as far as the transactions
+    /// are settled.
     fn advance_committed_offsets(&self) {
         let store = &self.state.store;
         let ends = TransactionQueueEnds {
@@ -508,9 +512,10 @@ impl TransactionCheckService {
     /// that it does not hold up the checks of other producer groups. `waiting` remembers these
     /// messages, so that they need not be read from the log in every round.
     ///
-    /// The users' [surplus transactions](broker_core::transaction_shares) come last, and only until
-    /// `next_round_at` on the monotonic clock. A check moves its message to the end of the queue, so
-    /// the next round continues with the surplus transactions that this round has not reached.
+    /// Transactions that exceed their user's [share](broker_core::transaction_shares) are
+    /// *surplus*. They are checked last, and only until `next_round_at` on the monotonic clock. A
+    /// check moves its message to the end of the queue, so the next round continues with the
+    /// surplus transactions that this round has not reached.
     fn check_round(
         &self,
         waiting: &mut WaitingHalfMessages,
@@ -549,9 +554,10 @@ impl TransactionCheckService {
         self.check_messages(&round, open_surplus_offsets, waiting, Some(next_round_at))
     }
 
-    /// Does the work of [`Self::check_round`] for the half messages at `offsets`, which must be in
-    /// ascending order. Stops at `deadline` on the monotonic clock, but reads at least one batch, so
-    /// that every round makes progress.
+    /// Examines the open half messages at `offsets` as part of a [round](Self::check_round). Each
+    /// message is checked, given up, copied forward or left waiting. `offsets` must be in ascending
+    /// order. Stops at `deadline` on the monotonic clock, but reads at least one batch, so that
+    /// every round makes progress.
     fn check_messages(
         &self,
         round: &CheckRound,
@@ -573,6 +579,8 @@ impl TransactionCheckService {
                 return Ok(());
             }
 
+            // Skip the read if the message still waits for the same reason as in the previous
+            // round, and need not be copied forward.
             let may_stay = |phy_offset| !self.must_move_forward(offset, phy_offset, min_offset);
             if waiting.renew(offset, params.now_ms).is_some_and(may_stay) {
                 continue;
@@ -612,6 +620,7 @@ impl TransactionCheckService {
                 TransactionCheckAction::Wait(until_ms) => WaitReason::Immune { until_ms },
             };
 
+            // The message waits. Leave it in place, unless it must be copied forward.
             let phy_offset = half.record.physical_offset.unsigned_abs();
             if may_stay(phy_offset) {
                 waiting.insert(offset, phy_offset, bytes.len(), wait_reason);
@@ -644,9 +653,11 @@ impl TransactionCheckService {
     }
 
     /// Whether a half message must be copied to the end of the half queue although no check is due.
-    /// A copy is needed if too many messages follow the half message, which is the case before
-    /// `min_offset`. It is also needed if the log is longer than two files and the message is in
-    /// the log's older half, because that half will soon be deleted.
+    /// A copy is needed in two cases:
+    ///
+    /// - The message lies before `min_offset`, so too many messages follow it.
+    /// - The message is in the older half of the log, which will soon be deleted. This applies only
+    ///   if the log is longer than two files.
     fn must_move_forward(&self, offset: i64, phy_offset: u64, min_offset: i64) -> bool {
         let store = &self.state.store;
         let oldest = store.min_phy_offset();
@@ -661,12 +672,15 @@ impl TransactionCheckService {
     fn execute_batch(&self, batch: &MoveBatch) -> Result<(), PutError> {
         let table = &self.state.half_messages;
         let end = self.state.store.max_offset(TRANS_HALF_TOPIC, 0);
-        let moves: Vec<(HalfMessage<'_>, HalfMessageMoveReason)> = batch
-            .records_with_reason
-            .iter()
-            .filter_map(|(bytes, reason)| Some((HalfMessage::parse(bytes)?, *reason)))
-            .filter(|(half, _)| table.mark_moved(half.offset, end))
-            .collect();
+
+        let mut moves = Vec::new();
+        for (bytes, reason) in &batch.records_with_reason {
+            if let Some(half) = HalfMessage::parse(bytes)
+                && table.mark_moved(half.offset, end)
+            {
+                moves.push((half, *reason));
+            }
+        }
         self.carry_out_moves(&moves)
     }
 
@@ -956,6 +970,8 @@ impl TransactionCheckService {
                     )
                 });
 
+        // Limit the bytes that may wait to be sent to one producer. The limit is much lower while
+        // the response memory is filling up.
         let pool = &self.state.node.memory.responses;
         let memory_share = pool.limit() / RESPONSE_MEMORY_SHARES;
         let max_unsent_bytes = if pool.used() < SHARES_FOR_SLOW_PRODUCERS * memory_share {

@@ -101,7 +101,7 @@ pub(crate) struct ConsumeQueueStore {
     unwritten_light_units: AtomicUsize,
     next_queue_instance_id: AtomicU64,
     open_files: Mutex<OpenFileCache>,
-    /// How often a file could not be opened for lack of descriptors.
+    /// The number of times that a file could not be opened for lack of file descriptors.
     pub(crate) descriptor_shortages: AtomicU64,
     dirty_queues: Mutex<Vec<Arc<ConsumeQueue>>>,
     /// Number of units that are in memory but not in files.
@@ -134,7 +134,8 @@ impl ConsumeQueueStore {
         delay_levels_ms: Vec<i64>,
         light_queue_index: LightQueueIndex,
     ) -> Result<Self, StoreError> {
-        /// The cache of open files holds at least this many, however low `descriptor_limit` is.
+        /// The minimum capacity of the cache of open files. It applies even if `descriptor_limit`
+        /// is lower.
         const MIN_OPEN_FILES: usize = 16;
 
         disk.create_dir_all(&root)
@@ -680,7 +681,8 @@ impl ConsumeQueueStore {
 
     /// Sets whether the loaded queues of a topic refuse new records.
     pub(crate) fn set_topic_blocked(&self, topic: &str, is_blocked: bool) {
-        // A load may hang, so do not hold the lock of the table while waiting for one.
+        // Another thread may be loading one of the queues, and may hang on the disk. So copy the
+        // topic's queues, and release the table's lock before waiting for that thread.
         let queues = self.queues_by_topic.read().get(topic).cloned();
         for slot in queues.iter().flat_map(BTreeMap::values) {
             if let Some(queue) = slot.wait_if_loading() {

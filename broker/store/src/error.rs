@@ -68,8 +68,8 @@ impl StoreError {
         }
     }
 
-    /// Whether a write found no space on the disk and can be repeated. A failed sync cannot be
-    /// repeated, because its data may be lost.
+    /// Returns true if a write failed because the disk is full. Such a write can be repeated.
+    /// Returns false for a failed sync, which cannot be repeated because its data may be lost.
     pub(crate) fn is_disk_full(&self) -> bool {
         let Self::Io { source, .. } = self else {
             return false;
@@ -80,16 +80,15 @@ impl StoreError {
         )
     }
 
-    /// Whether a file could not be opened for lack of file descriptors. The operation can then be
-    /// repeated. No data is lost, even if the file was being opened for a sync.
+    /// Returns true if a file could not be opened for lack of file descriptors. The operation can
+    /// then be repeated. No data is lost, even if the file was being opened for a sync.
     pub(crate) fn is_descriptor_shortage(&self) -> bool {
         runtime::descriptors::is_shortage(self)
     }
 
-    /// Whether the device failed. That covers `EIO` from a file operation other than a sync, and
-    /// any [`StoreError::Read`]. The operation can be repeated, because its data is still in
-    /// memory. If the device has also lost data that was written earlier, the next sync reports
-    /// that.
+    /// Returns true for any [`StoreError::Read`], and for `EIO` from a file operation other than a
+    /// sync. The operation can be repeated, because its data is still in memory. If the device has
+    /// also lost data that was written earlier, the next sync reports that.
     pub(crate) fn is_device_error(&self) -> bool {
         match self {
             Self::Io { source, .. } => Errno::from_io_error(source) == Some(Errno::IO),
@@ -120,8 +119,8 @@ pub fn error_chain(error: &dyn std::error::Error) -> String {
 /// A failed read of the log, a queue or the index. Either the operating system has reported an
 /// error, or the record is corrupted and awaits repair. The cause has already been logged.
 ///
-/// The data may become readable later, so the caller must not skip the data. In this respect, the
-/// error differs from a record that has expired or is lost.
+/// The data may become readable later, so the caller must not skip the data. In contrast, a record
+/// that has expired or is lost may be skipped.
 #[derive(Debug, thiserror::Error)]
 #[error("the store cannot be read: {0}")]
 pub struct ReadError(io::Error);
@@ -134,7 +133,7 @@ impl ReadError {
     }
 }
 
-/// When reads keep failing, at least one in this many failures is logged.
+/// If reads keep failing, a log line is written at least once in this many failures.
 const READ_ERRORS_PER_LOG_LINE: u64 = 1_024;
 
 /// Logs the failed reads of one store. Callers retry failed reads, so not every failure is logged.

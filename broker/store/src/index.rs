@@ -391,6 +391,8 @@ impl IndexFile {
     fn write_dirty_slot_pages(&mut self) -> io::Result<()> {
         // Each hash slot has 4 bytes.
         let slot_table_len = self.layout.hash_slots as usize * 4;
+
+        // Split the pages into *runs* of adjacent pages that are either all dirty or all clean.
         let is_dirty = |page: &Option<IndexHashSlotPage>| page.as_ref().is_some_and(|p| p.dirty);
         let runs = self
             .hash_slot_pages
@@ -468,8 +470,9 @@ impl IndexFile {
         self.peek_slot(hash as u32 % self.layout.hash_slots)
     }
 
-    /// Returns a view for reading the entries that are already written. Adding entries does not
-    /// change those, so the view needs no lock. Its hash slots may be outdated.
+    /// Returns a view for reading the entries that are already written. Written entries do not
+    /// change when new entries are added, so the view can be used without a lock. The view's hash
+    /// slots may be outdated.
     fn written_entries(&self) -> Self {
         Self {
             disk: Arc::clone(&self.disk),
@@ -692,7 +695,7 @@ impl IndexFileSet {
             .chain(self.sealed.iter().rev().map(|file| &**file))
     }
 
-    /// After [`Self::active`] was removed, makes the newest of [`Self::sealed`] the active file.
+    /// Makes the newest sealed file the active file. Call this after removing [`Self::active`].
     fn reactivate_newest_sealed(&mut self, layout: IndexFileCapacity) -> Result<(), StoreError> {
         if self.active.is_none()
             && let Some(last) = self.sealed.pop()
@@ -811,7 +814,8 @@ impl IndexService {
         self.pending_entry_count.load(Ordering::Relaxed)
     }
 
-    /// Queues new entries. Returns how many are waiting now.
+    /// Adds new entries to the list of pending entries. Returns the number of entries that are now
+    /// pending.
     pub(crate) fn submit(&self, batch: impl Iterator<Item = PendingIndexEntry>) -> usize {
         let mut pending = self.pending_entries.lock();
         pending.extend(batch);
@@ -991,8 +995,9 @@ impl IndexService {
         };
         let mut positions = Vec::new();
 
-        // A chain can have millions of entries, and sends are refused if the index falls too far
-        // behind. So only the entries that are still in memory are searched under the lock.
+        // Under the lock, search only the entries that are still in memory. A hash chain can have
+        // millions of entries, and no key is indexed while the lock is held. If the index fell too
+        // far behind, new messages would be refused.
         let mut files = self.files.lock();
         self.catch_up_locked(&mut files)?;
         let mut rest_of_active_file = None;
@@ -1005,6 +1010,8 @@ impl IndexService {
         let sealed: Vec<_> = newest_first.filter(|f| is_relevant(f)).cloned().collect();
         drop(files);
 
+        // Without the lock, search the written entries: first the rest of the active file, and then
+        // the sealed files, newest first.
         if let Some((file, next_entry)) = rest_of_active_file {
             search(&file, next_entry, FIRST_ENTRY_NUMBER, &mut positions)?;
         }
@@ -1070,7 +1077,8 @@ impl IndexService {
             .first()
             .is_some_and(|f| f.header.end_phy_offset < log_min as i64)
         {
-            // Forget a file only after it is deleted, so that the next call tries again.
+            // Remove a file from the list only after it is deleted. If the deletion fails, the next
+            // call then tries again.
             let path = &files.sealed[0].path;
             self.disk
                 .remove_file_if_exists(path)
@@ -1093,8 +1101,8 @@ impl IndexService {
         names
     }
 
-    /// Whether one of the `expected` index files is missing, although the records that it indexed
-    /// may still be in the log.
+    /// Returns true if one of the `expected` index files is lost. A file is *lost* if it is missing
+    /// although the records that it indexed may still be in the log.
     ///
     /// A missing file between two existing files always counts as lost. A missing file that is
     /// older than all existing files may simply have expired. It counts as lost only if the log,

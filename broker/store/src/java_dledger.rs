@@ -40,7 +40,7 @@ const COPY_BUFFER: usize = 64 << 10;
 /// File names that are ignored when checking whether the target directory is empty.
 const IGNORED_IN_TARGET: [&str; 2] = ["lock", "lost+found"];
 
-/// Where a member of a Java DLedger group has its files.
+/// The locations of the files of one member of a Java DLedger group.
 #[derive(Clone, Debug)]
 pub struct JavaDLedgerPaths {
     /// `storePathRootDir`.
@@ -186,8 +186,9 @@ impl JavaDLedgerStore {
             .map_or(self.start(), |last| last.end())
     }
 
-    /// Whether the Java log is known to have had more entries than can be read now. An incomplete
-    /// last entry, which was being written when the Java broker died, does not count as damage.
+    /// Returns true if the Java log is known to have lost entries, that is, it once had more
+    /// entries than can be read now. An incomplete last entry, which was being written when the
+    /// Java broker died, does not count as damage.
     ///
     /// # Errors
     ///

@@ -295,9 +295,9 @@ impl ReadOnlyCommitLog {
         }
     }
 
-    /// Returns the physical offset at which the gapless end part of the log begins. From there on,
-    /// no file is missing or empty. Returns 0 if the log has no record. Reads only the header of
-    /// each file's first record.
+    /// Returns the physical offset at which the log's last run of consecutive files begins. No file
+    /// of that run is missing or empty. Returns 0 if the log has no record. Reads only the header
+    /// of each file's first record.
     ///
     /// # Errors
     ///
@@ -642,7 +642,7 @@ fn rewrite_frame_headers(
     Ok(last_kept_frame)
 }
 
-/// What a restored log has at a position where a frame is expected.
+/// The kind of data that a restored log has at a position where a frame is expected.
 enum FrameHead {
     /// A complete frame whose index follows that of the previous frame.
     Next(RaftFrameHeader),
@@ -675,7 +675,7 @@ fn classify_head(
     }
 }
 
-/// The header that [`init_dledger_group`] gives an entry.
+/// Returns the header that an entry has after [`init_dledger_group`] has rewritten it.
 fn restored_header(frame: RaftFrameHeader) -> RaftFrameHeader {
     RaftFrameHeader {
         term: RESTORED_TERM,

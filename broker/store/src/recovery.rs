@@ -46,7 +46,7 @@ const REBUILD_BATCH: usize = 1 << 20;
 /// File name of the table of queues.
 pub(crate) const QUEUE_TABLE: &str = "queues";
 
-/// What [`recover`] found out about the store.
+/// The state of the store, as determined by [`recover`].
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct StoreRecoveryResult {
     pub(crate) end_phy_offset: u64,
@@ -62,7 +62,7 @@ pub(crate) struct StoreRecoveryResult {
     pub(crate) dispatch_synced_phy_offset: u64,
     /// See [`CrashRecoveryCheckpoint::queue_table_end_phy_offset`].
     pub(crate) queue_table_end_phy_offset: u64,
-    /// Whether the saved offsets were valid, and no data before these offsets was lost.
+    /// True if the saved offsets were valid and no data before these offsets was lost.
     pub(crate) was_recovery_checkpoint_valid: bool,
     /// Whether the checkpoint's timestamp for the consume queues is stale, because recovery has
     /// rebuilt the queues completely or in part.
@@ -122,10 +122,10 @@ fn known_min_end(
 /// Returns the end of the records that this broker has written to the file that begins at `start`.
 /// Call this only if the log has no torn write, as after a clean stop or a restore.
 ///
-/// This broker leaves only zeros after the end of its log, so its records after invalid bytes still
-/// belong to the log. But Apache's broker may have truncated the log since, and it leaves the
-/// removed records in place. A removed record is recognized by its store time, which is earlier
-/// than that of the record before it.
+/// This broker leaves only zeros after the end of its log, so a record that follows invalid bytes
+/// normally still belongs to the log. But Apache's broker may have truncated the log since, and
+/// that broker leaves the removed records in place. A removed record is recognized by its store
+/// time, which is earlier than that of the record before it.
 fn end_of_own_records(log: &CommitLogSegments, start: u64) -> io::Result<u64> {
     let read_at: ReadAt<'_> = &|position, buffer| log.read(position, buffer);
     let file_end = start + log.segment_size();
@@ -332,8 +332,8 @@ fn offsets_are_valid(
         && is_valid_scan_start(log, last_record)?)
 }
 
-/// Whether the log contains the part that the saved offsets report as synced. This is checked only
-/// by comparing a fingerprint.
+/// Returns true if the log contains the part that the saved offsets report as synced. The check
+/// compares only a fingerprint, not the whole part.
 fn has_synced_part(
     log: &CommitLogSegments,
     offsets: &CrashRecoveryCheckpoint,
@@ -413,8 +413,8 @@ pub(crate) fn recover(
     let plan = recovery.plan_replay(&inputs, checkpoint)?;
     recovery.catch_up_index(&plan, inputs.min_phy_offset)?;
 
-    // The log is *foreign* if Apache's broker has written it. Only this broker saves offsets. So
-    // the log is not foreign if the saved offsets match the whole log, or at least its synced part.
+    // The log is *foreign* if Apache's broker has written it. That broker saves no offsets. So the
+    // log may be foreign, unless the saved offsets match the whole log or at least its synced part.
     let offsets_match_log = inputs.matching_saved_offsets.is_some();
     // A log that has lost only its unsynced records still matches in its synced part.
     let offsets_match_synced_part = inputs.records_lost_after_phy_offset.is_some();
@@ -440,7 +440,7 @@ struct Recovery<'a> {
     config: &'a StoreConfig,
 }
 
-/// Which parts of the log recovery dispatches again.
+/// The parts of the log that recovery *replays*, that is, adds to the queues and the index again.
 struct ReplayPlan {
     /// Records from this position on are added to their queues.
     queue_start: u64,
@@ -453,7 +453,7 @@ struct ReplayPlan {
     committed_end: u64,
 }
 
-/// What [`Recovery::replay_log`] found.
+/// The result of scanning the log with [`Recovery::replay_log`].
 struct ReplayOutcome {
     /// The end of the valid part of the log.
     end_phy_offset: u64,
@@ -718,9 +718,9 @@ impl Recovery<'_> {
         let confirm_offset = replay.confirm_offset;
 
         // A queue's units (its entries) are obsolete if they point to the confirm offset or beyond.
-        // Normally each queue drops its obsolete units later, when it is loaded. All queues drop
-        // them now in one case: the store has a Raft log, and the previous process has left no
-        // usable record of how far it had filled the queues (the *saved offsets*).
+        // Normally each queue drops its obsolete units later, when it is loaded. But in a Raft log
+        // without usable *saved offsets*, all queues drop them now. The saved offsets say how far
+        // the previous process had filled the queues.
         self.queues.set_obsolete_from(confirm_offset);
         if self.config.raft_log.is_some() && inputs.matching_saved_offsets.is_none() {
             self.queues.truncate_to(confirm_offset)?;
@@ -734,6 +734,7 @@ impl Recovery<'_> {
             tracing::error!(%error, "expired messages stay in their light queues");
         }
 
+        // Save a copy of the data after the end of the log, and only then truncate the log.
         let removed_range = replay.end_phy_offset..self.log.last_end();
         quarantine::keep(self.log, &self.config.root, removed_range);
         self.log.truncate(replay.end_phy_offset)?;

@@ -179,9 +179,9 @@ const FLUSH_REQUEST_INTERVAL: Duration = Duration::from_millis(10);
 /// The maximum number of consume queue units and index entries that may wait in memory to be
 /// written. While more are waiting, appends are rejected.
 const MAX_UNDISPATCHED: usize = 4 << 20;
-/// When this many index entries are pending, the dispatch thread is woken before its interval ends.
+/// The number of pending index entries at which the dispatch thread is woken early.
 const INDEX_WAKE: usize = 16 << 10;
-/// When this many consume queue units are unwritten, the dispatch thread is woken.
+/// The number of unwritten consume queue units at which the dispatch thread is woken.
 const UNITS_WAKE: usize = 64 << 10;
 /// The recovery offsets (the file `offsets`) are saved at this interval.
 const OFFSETS_INTERVAL: Duration = Duration::from_secs(1);
@@ -208,7 +208,7 @@ const MAX_DRIVE_TIME: Duration = Duration::from_millis(100);
 /// Maximum number of slices in one call of `pwritev`.
 const MAX_SLICES: usize = 64;
 
-/// When written records become visible to consumers.
+/// Determines when written records become visible to consumers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConfirmMode {
     /// Records become visible as soon as they are written. Used by brokers with fixed roles.
@@ -479,7 +479,7 @@ pub struct MessageStore {
     pub(crate) deletable_below_phy_offset: AtomicU64,
     closed: AtomicBool,
     pub(crate) is_manual_cleanup_requested: AtomicBool,
-    /// Whether the queues and the index may still point into segments that retention has deleted.
+    /// True if the queues and the index may still point into segments that retention has deleted.
     is_expiry_pending: AtomicBool,
     since_last_cleanup: Mutex<Option<Stopwatch>>,
     pub(crate) clock_step_detector: Mutex<ClockStepDetector>,
@@ -1256,8 +1256,8 @@ impl MessageStore {
             return Ok(());
         }
 
-        // Restarting the queue removes its files. So first remove the list of expected queues from
-        // the checkpoint. Otherwise a recovery after a crash would report these files as lost.
+        // Restarting the queue removes its files. So first save a recovery checkpoint that expects
+        // no queues. Otherwise a recovery after a crash would report these files as lost.
         let mut checkpoint_writer = self.checkpoint.lock();
         if queue.has_files() {
             self.save_checkpoint_without_queues(&mut checkpoint_writer)?;
@@ -1459,8 +1459,8 @@ fn create_abort_file(
     disk.sync_data(&File::open(&config.root)?)
 }
 
-/// Whether the machine has not rebooted since the store's previous process was started, according
-/// to the file `abort`.
+/// Returns true if the file `abort` shows that the store's previous process was started after the
+/// machine's last boot.
 fn began_in_this_boot(config: &StoreConfig) -> bool {
     let text = fs::read_to_string(abort_file(config)).unwrap_or_default();
     text.lines()

@@ -112,7 +112,7 @@ pub struct TimerIndexEntry {
     pub size: u32,
     /// Java's `String.hashCode` of the real topic.
     pub topic_hash: i32,
-    /// What the record means for the timer.
+    /// Whether the record is a message, a copy, a recall, or has been replaced.
     pub kind: TimerRecordKind,
 }
 
@@ -228,7 +228,7 @@ impl CompactTimerIndexEntry {
     }
 }
 
-/// What is known about the file of one period without reading it.
+/// An in-memory summary of the index file of one period.
 #[derive(Default)]
 struct TimerIndexPeriodFile {
     entry_count: u64,
@@ -237,7 +237,7 @@ struct TimerIndexPeriodFile {
     /// Whether the last sync of the file has failed.
     has_sync_failed: bool,
     pending_count_by_topic_hash: HashMap<i32, i64>,
-    /// Of this file's entries, the one with the highest log position.
+    /// The entry with the highest log position in this file.
     newest: Option<TimerIndexEntry>,
     duplicate_check_cache: Option<DuplicateCheckCache>,
 }
@@ -364,7 +364,8 @@ impl TimerIndex {
     ///
     /// If a file cannot be deleted.
     pub fn clear(&mut self) -> io::Result<()> {
-        // Forget a file only after it is deleted, so that a repeated call deletes the other files.
+        // Remove a file from the map only after it is deleted. After an error, a repeated call then
+        // still finds the remaining files.
         while let Some((&period_start, _)) = self.files_by_period_start_ms.first_key_value() {
             self.remove_period(period_start)?;
         }

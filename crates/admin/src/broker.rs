@@ -94,7 +94,8 @@ impl AdminClient {
     }
 
     /// Asks the leader to transfer its leadership to the member `target`. If `target` is `None`,
-    /// the follower with the most complete log is chosen. Returns when the transfer has begun.
+    /// the follower with the most complete log is chosen. Returns as soon as the transfer has
+    /// begun.
     ///
     /// The leader refuses if the target is too far behind. If the request goes to a member that is
     /// not the leader, that member responds with `SERVICE_NOT_AVAILABLE` (14) and names the leader.

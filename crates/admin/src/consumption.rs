@@ -1,8 +1,8 @@
-//! What each consumer group has done with one message.
+//! Finds out what each consumer group has done with one message.
 //!
 //! A group's committed offset advances past a message even if the group has failed to consume it.
-//! The offset alone therefore does not prove that the message was consumed. There must also be no
-//! copy of the message among the group's retries and dead letters.
+//! The offset alone therefore does not prove that the message was consumed. The message counts as
+//! consumed only if, in addition, it has no copy among the group's retries and dead letters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -231,7 +231,8 @@ fn consumption_state(
     let state = if members.is_some_and(|m| m.message_model == MessageModel::Broadcasting) {
         State::Broadcasting
     } else if !has_queue_offsets {
-        // The offsets are missing, or the group reads lite topics, whose offsets are not listed.
+        // The broker has not reported the offsets, or the group reads lite topics, whose offsets
+        // are not listed.
         State::Unknown
     } else if is_filtered(message, members) == Some(true) {
         State::Filtered
@@ -293,10 +294,10 @@ impl AdminClient {
         )
         .await;
 
-        // The retries and dead letters of a message are copies of it, and copies are found through
-        // the broker's index. `index_lookup` has tested the index by looking up the message itself.
-        // That lookup finds nothing if the message has no unique key or the broker has no index.
-        // The search for copies is then incomplete.
+        // A message's retries and dead letters are found through the broker's index. `index_lookup`
+        // tests that index by looking up the message itself. If the lookup finds nothing, for
+        // example because the message has no unique key or the broker has no index, the search for
+        // retries and dead letters counts as incomplete.
         let is_indexed = index_lookup.is_ok_and(|messages| !messages.is_empty());
 
         let describe_consumption = |group: String| async move {
@@ -308,6 +309,7 @@ impl AdminClient {
             let stats = stats.ok();
             let members = members.ok().flatten();
 
+            // Search for copies only after reading `stats`, as `consumption_state` requires.
             let mut failed_copies = self
                 .failed_copies(broker_name, address, &group, message, stats.as_ref())
                 .await;

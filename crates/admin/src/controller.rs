@@ -98,10 +98,9 @@ impl AdminClient {
 
     /// Returns the address of a name server that has just reached the controller's leader.
     ///
-    /// A caller that wants to change the controller's state sends its request to this server only.
-    /// Such a request must not be hedged (sent to a second server as well). If one of the two
-    /// servers stalled, it would still forward the request when it resumed, and so repeat the
-    /// change later.
+    /// A request that changes the controller's state must go to this server only, and must not be
+    /// hedged (sent to a second server as well). With hedging, a stalled server would still forward
+    /// the request when it resumed, and the change would be made twice.
     async fn find_controller(&self, group: &str) -> Result<String> {
         let request = sync_state_request(&[group.to_owned()]);
         match self.read_controller(request).await {

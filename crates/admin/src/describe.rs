@@ -19,7 +19,7 @@ use crate::lite::LiteTopicLagSummary;
 use crate::message::MessageExt;
 use crate::names::client_address;
 use crate::produce::now_ms;
-use crate::progress::QueueProgressRow;
+use crate::progress::{BrokerConsumeProgress, QueueProgressRow};
 use crate::trend::{ConsumerGroupHistory, ConsumerGroupTrend, ConsumerPace, DeadLetterSummary};
 
 /// The maximum number of members that are asked for their running info.
@@ -50,7 +50,7 @@ pub struct ConsumerGroupSnapshot {
     pub history: ConsumerGroupHistory,
     /// The group's dead letters, or `None` if a broker has not reported them.
     pub dead_letters: Option<DeadLetterSummary>,
-    /// Brokers that have not reported the progress or the settings.
+    /// The brokers that did not report the group's progress or settings.
     pub unresponsive_brokers: UnresponsiveBrokers,
 }
 
@@ -82,7 +82,7 @@ pub struct ConsumerGroupDescription {
     pub queues: Vec<QueueProgressRow>,
     /// The lag in lite topics, or `None` if this is not a group of lite consumers.
     pub lite: Option<LiteTopicLagSummary>,
-    /// The settings on the first broker.
+    /// The group's settings on the first broker that has the group, in the order of broker names.
     pub settings: Option<SubscriptionGroupConfig>,
     /// The brokers that did not report the group's queues or settings.
     #[serde(flatten)]
@@ -118,6 +118,42 @@ impl ConnectedConsumerRow {
 }
 
 impl ConsumerGroupSnapshot {
+    /// Records what the master of the broker group `broker` has reported about the consumer group.
+    fn add_responses(
+        &mut self,
+        broker: &str,
+        progress: Result<BrokerConsumeProgress>,
+        members: Result<Option<ConsumerConnection>>,
+        config: Result<Option<SubscriptionGroupConfig>>,
+    ) {
+        // An error with a response code means that the broker has refused the request. An error
+        // without a code means that the broker has not responded.
+        let is_refusal = |error: &crate::AdminError| error.code().is_some();
+
+        // An ACL may allow reading the progress but not the config, so a refused config request is
+        // normal. The broker is therefore listed as failed only if the progress request has failed,
+        // or if the config request got no response.
+        let is_config_unanswered = config.as_ref().is_err_and(|error| !is_refusal(error));
+        match progress {
+            Ok(progress) => {
+                if is_config_unanswered {
+                    self.unresponsive_brokers.add_unreachable(broker);
+                }
+                self.queue_progress.extend(progress.rows());
+                self.stats.push(progress.stats);
+            }
+            Err(error) => self.unresponsive_brokers.add(broker, is_refusal(&error)),
+        }
+
+        if let Ok(members) = members {
+            self.connections_by_broker
+                .insert(broker.to_owned(), members);
+        }
+        if let Ok(Some(config)) = config {
+            self.config_by_broker.insert(broker.to_owned(), config);
+        }
+    }
+
     /// Describes the group of this snapshot. To diagnose the group, it queries the group's members
     /// and samples the tags of the newest messages. Returns `None` if no broker has the group.
     ///
@@ -359,6 +395,7 @@ impl AdminClient {
             ..ConsumerGroupSnapshot::default()
         };
 
+        // Query all masters concurrently, and collect their responses in the snapshot.
         let requests = snapshot.master_address_by_broker.values().map(|address| {
             join3(
                 self.consume_progress(address, group),
@@ -371,37 +408,9 @@ impl AdminClient {
             join(join_all(requests), self.dead_letter_summary(group)).await;
         snapshot.dead_letters = dead_letters.ok();
 
-        // An error with a response code means that the broker has refused the request. An error
-        // without a code means that the broker has not responded.
-        let is_refusal = |error: &crate::AdminError| error.code().is_some();
-        for (broker, (progress, members, config)) in
-            snapshot.master_address_by_broker.keys().zip(responses)
-        {
-            // An ACL may allow reading the progress but not the config, so a refused config request
-            // is normal. The broker is therefore listed as failed only if the progress request has
-            // failed, or if the config request got no response.
-            let is_config_unanswered = config.as_ref().is_err_and(|error| !is_refusal(error));
-            match progress {
-                Ok(progress) => {
-                    if is_config_unanswered {
-                        snapshot.unresponsive_brokers.add_unreachable(broker);
-                    }
-                    snapshot.queue_progress.extend(progress.rows());
-                    snapshot.stats.push(progress.stats);
-                }
-                Err(error) => snapshot
-                    .unresponsive_brokers
-                    .add(broker, is_refusal(&error)),
-            }
-
-            if let Ok(members) = members {
-                snapshot
-                    .connections_by_broker
-                    .insert(broker.clone(), members);
-            }
-            if let Ok(Some(config)) = config {
-                snapshot.config_by_broker.insert(broker.clone(), config);
-            }
+        let brokers = Vec::from_iter(snapshot.master_address_by_broker.keys().cloned());
+        for (broker, (progress, members, config)) in brokers.iter().zip(responses) {
+            snapshot.add_responses(broker, progress, members, config);
         }
 
         // A sample is usable only if it covers every broker.
@@ -410,6 +419,7 @@ impl AdminClient {
             snapshot.history = history.clone();
         }
 
+        // Diagnose the group, which needs further requests to its members and queues.
         let with_stack_dump = false;
         let description = snapshot.describe(
             |address, client_id| async move {

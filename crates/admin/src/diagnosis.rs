@@ -285,8 +285,8 @@ fn check_pace(evidence: &ConsumerDiagnosisInput<'_>, findings: &mut Vec<Consumer
     }
 }
 
-/// Reports the queues whose offset does not move. Even if the group as a whole is not behind, one
-/// unacknowledged message can hold back the offset of a queue.
+/// Reports the queues whose committed offset does not move. One unacknowledged message can hold
+/// back a queue's offset, even if the group as a whole keeps up.
 fn check_held_offsets(evidence: &ConsumerDiagnosisInput<'_>) -> Option<ConsumerDiagnosisFinding> {
     let is_held = |row: &&QueueProgressRow| {
         let is_offset_stuck = row.moved == Some(false);
@@ -386,6 +386,12 @@ fn different_subscriptions(
     ))
 }
 
+/// Returns the queues that a member pulls or pops from, according to its running info.
+fn queues_of(info: &ConsumerRunningInfo) -> BTreeSet<MessageQueue> {
+    let popped_queues = info.mq_pop_table.iter().flat_map(|table| table.keys());
+    info.mq_table.keys().chain(popped_queues).cloned().collect()
+}
+
 /// Reports the queues that no member of the group reads, and the members that have no queue.
 ///
 /// `members` holds the running info of each member. If any running info is missing, nothing is
@@ -409,18 +415,9 @@ fn check_queue_assignment(
         return Vec::new();
     }
 
-    let queues_of = |info: &ConsumerRunningInfo| {
-        let popped_queues = info.mq_pop_table.iter().flat_map(|table| table.keys());
-        info.mq_table
-            .keys()
-            .chain(popped_queues)
-            .cloned()
-            .collect::<BTreeSet<_>>()
-    };
-    let assigned_queues: BTreeSet<MessageQueue> = running_infos
-        .iter()
-        .flat_map(|info| queues_of(info))
-        .collect();
+    // Report the queues that no member reads.
+    let assigned_queues: BTreeSet<MessageQueue> =
+        running_infos.iter().copied().flat_map(queues_of).collect();
 
     let mut findings = Vec::new();
     let unread_queues: Vec<String> = evidence
@@ -537,9 +534,8 @@ fn check_member(
     let is_orderly = property("PROP_CONSUMEORDERLY") == Some("true");
     let stuck = stuck_queues(evidence, info, is_orderly);
 
-    // Each row is one cause of a stuck queue. A row has the `reason` and the `text` for the
-    // finding, and the list of affected queues. Each queue comes with the duration of its problem
-    // in ms.
+    // Each row describes one cause of stuck queues: the finding's `reason`, the finding's `text`,
+    // and the affected queues, each with how long it has been stuck, in milliseconds.
     let causes = [
         ("locked", UNLOCKED, stuck.unlocked),
         ("retryingTheSame", REPEATING, stuck.repeating),

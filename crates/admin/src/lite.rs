@@ -86,8 +86,8 @@ impl AdminClient {
     ///
     /// # Errors
     ///
-    /// If a master does not respond and no other master reports that master's queue count, or if
-    /// the parent topic is not of the type `LITE`.
+    /// Fails if the parent topic is not of the type `LITE`. Also fails if a master does not respond
+    /// and no other master reports that master's queue count.
     pub async fn lite_topic_queue<'a>(
         &self,
         queues: &'a [(MessageQueue, String)],
@@ -97,8 +97,8 @@ impl AdminClient {
             return Ok(None);
         };
 
-        // Ask the masters how many queues the parent topic has in each broker group. `master_error` is
-        // the last error, if only some masters fail.
+        // Ask the masters how many queues the parent topic has in each broker group. If only some
+        // masters fail, `master_error` holds the last of their errors.
         let (queue_counts, master_error) = self
             .collect_queue_counts(queues, |topic| lite::is_parent(&topic.attributes))
             .await?;

@@ -64,9 +64,9 @@ pub struct QueueOffsetResetResult {
     pub queue: MessageQueue,
     /// The group's offset now.
     pub new_consumer_offset: i64,
-    /// The queue's offsets before the reset, and the target offset. A broker may decline to reset a
-    /// group that is offline. This client then performs the reset itself, and only in that case is
-    /// this field set.
+    /// The queue's offsets before the reset, and the target offset. This field is set only if this
+    /// client has performed the reset itself, because the broker declined to reset an offline
+    /// group.
     pub offline_old_and_target_offsets: Option<(OffsetWrapper, i64)>,
 }
 
@@ -312,9 +312,11 @@ impl AdminClient {
         self.call_unit(broker, request).await
     }
 
-    /// Returns time information for each queue of a topic on one broker. It includes the times of
-    /// the queue's first message, of its last message, and of the last message that the group has
-    /// consumed. It also includes how long the next unconsumed message has been waiting.
+    /// Returns the following for each queue of a topic on one broker:
+    ///
+    /// - the times of the queue's first and last message;
+    /// - the time of the last message that the group has consumed;
+    /// - how long the next unconsumed message has been waiting.
     pub async fn consume_time_span(
         &self,
         broker: &str,
@@ -353,8 +355,8 @@ impl AdminClient {
             queue_id: None,
         };
         let mut request = request(request_code::INVOKE_BROKER_TO_RESET_OFFSET, &header);
-        // The response is a JSON map whose keys are objects. The broker uses that format only if
-        // the client's language is one that can parse it. So claim to be a Java client.
+        // The response is a JSON map whose keys are objects. The broker uses that format only for
+        // client languages that can parse such a map, so claim to be a Java client.
         request.language = LanguageCode::Java;
         Ok(self
             .json::<ResetOffsetBody>(broker, request)

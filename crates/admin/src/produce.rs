@@ -13,7 +13,7 @@ use protocol::{RemotingCommand, request_code, response_code};
 use super::{AdminClient, AdminError, Result};
 use crate::client::header;
 
-/// The number of queues that a producer asks for when its first send creates the topic.
+/// The number of queues that a producer requests for a topic that its first message creates.
 const DEFAULT_QUEUES: i32 = 4;
 const SEND_OK: &str = "SEND_OK";
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
@@ -26,8 +26,8 @@ pub(crate) fn now_ms() -> i64 {
         .unwrap_or(0)
 }
 
-/// The result of a send whose message was stored. This includes sends whose flush or replication
-/// timed out.
+/// The result of sending a message that the broker has stored, even if flushing or replicating the
+/// message timed out.
 pub struct SendResult {
     /// The name of a value of upstream's `SendStatus`, such as `SEND_OK`.
     pub status: &'static str,

@@ -1,4 +1,4 @@
-//! How far consumer groups have consumed.
+//! Reads the progress of consumer groups: their offsets and their lag.
 
 use std::collections::BTreeSet;
 
@@ -14,8 +14,8 @@ use crate::names::{consumer_lag, is_system_group};
 use crate::produce::now_ms;
 use crate::trend::{COMMIT_INTERVAL, ConsumerGroupHistory};
 
-/// A broker is asked separately for each topic how long a group's messages have been waiting. This
-/// is the maximum number of topics per group for which that request is made.
+/// The maximum number of topics per group for which a broker is asked how long the group's messages
+/// have been waiting. Each topic needs a separate request.
 const MAX_TIMED_TOPICS: usize = 8;
 
 /// What one broker knows of a consumer group.

@@ -210,8 +210,8 @@ impl ReverseQueueCursor {
     }
 }
 
-/// How far a search has come: a store time and a message count. The count is needed because several
-/// messages may have the same store time.
+/// The position that a search has reached: a store time and a message count. The count is needed
+/// because several messages may have the same store time.
 struct SearchPosition {
     /// The store time of the message that was read last.
     store_ms: i64,

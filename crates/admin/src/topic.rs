@@ -19,8 +19,8 @@ const TOPICS: PagedTableSpec = PagedTableSpec {
     total_rows_header_key: "totalTopicNum",
 };
 
-/// What happens to the entries of other brokers when the `orderConf` of an ordered topic is updated
-/// for some brokers.
+/// Selects what happens to the entries of the other brokers when an ordered topic's `orderConf` is
+/// updated for only some brokers. The `orderConf` lists each broker's number of write queues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OrderConfUpdateMode {
     /// The entries of other brokers are removed, because the change applies to the whole cluster.
@@ -149,9 +149,9 @@ impl AdminClient {
         Ok(new_entries_text)
     }
 
-    /// Deletes a topic on these masters. If that succeeds on all of them, deletes the topic's route
-    /// from the name servers, for one cluster or for all clusters. If the route were deleted first,
-    /// a broker would register the topic again.
+    /// Deletes a topic on these masters and then, if all of them have succeeded, deletes the
+    /// topic's route from the name servers, for one cluster or for all clusters. If the route were
+    /// deleted first, a broker would register the topic again.
     pub async fn delete_topic(
         &self,
         masters: impl IntoIterator<Item = &String>,

@@ -1,4 +1,4 @@
-//! Changes some settings of a topic, and keeps the others as each broker has them.
+//! Changes some settings of a topic, and leaves the other settings on each broker unchanged.
 
 use std::collections::BTreeMap;
 

@@ -26,8 +26,8 @@ const RATE_WINDOW_MS: i64 = 30_000;
 const MAX_WINDOW_MS: i64 = 120_000;
 /// The minimum lag, in messages, at which a group is reported as slow or stalled.
 pub const MIN_LAG: i64 = 10;
-/// A consumer group counts as failing if its number of retried messages is at least this fraction
-/// of its number of consumed messages. The group must also have at least [`MIN_RETRIES`] retries.
+/// A consumer group counts as failing if its ratio of retried to consumed messages reaches this
+/// value, and it has at least [`MIN_RETRIES`] retries.
 const FAILING_RETRY_RATIO: f64 = 0.1;
 const MIN_RETRIES: i64 = 3;
 /// How long a group is reported as failing after its last dead letter.
@@ -219,7 +219,8 @@ impl ConsumerGroupHistory {
         earlier.map(move |before| (span_ms(before, last), before.as_slice()))
     }
 
-    /// Returns the windows that are long enough to determine the pace, shortest first.
+    /// Returns the samples that precede the last sample by at least [`MIN_PACE_WINDOW`], newest
+    /// first. Each comes with the time from that sample to the last one, in milliseconds.
     fn pace_windows(&self) -> impl Iterator<Item = (i64, &[QueueSample])> {
         self.windows()
             .filter(|(ms, _)| Duration::from_millis(ms.unsigned_abs()) >= MIN_PACE_WINDOW)
@@ -260,7 +261,8 @@ impl ConsumerGroupHistory {
 
     /// The rates and the pace at the time of the last sample.
     pub fn trend(&self) -> ConsumerGroupTrend {
-        // Use the longest window within `RATE_WINDOW_MS`. If all are longer, use the shortest.
+        // A *window* is the time from an earlier sample to the last sample. Use the longest window
+        // within `RATE_WINDOW_MS`, or the shortest window if all are longer.
         let recent = self.windows().take_while(|(ms, _)| *ms <= RATE_WINDOW_MS);
         let Some((_, before)) = recent.last().or_else(|| self.windows().next()) else {
             return ConsumerGroupTrend::default();
@@ -297,8 +299,8 @@ impl ConsumerGroupHistory {
         }
 
         // One unacknowledged message can hold back the committed offset of a whole queue, which
-        // would make a fast group look slow. So `flowing` is like `overall`, but leaves out such
-        // queues, unless they receive most of the new messages.
+        // would make a fast group look slow. So `flowing` leaves out the queues with a held offset,
+        // unless they receive most of the new messages.
         let flowing = self.flowing_change_since(start_sample);
         if !flowing.is_behind() {
             // The group has consumed its old backlog, which normally means that it keeps up. But a

@@ -30,7 +30,7 @@ pub enum BrokerRole {
     Slave,
 }
 
-/// Whether an acknowledged message is on disk.
+/// Determines whether a message is flushed to disk before it is acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum FlushDiskType {
     /// A message is acknowledged once it is in the page cache. A background thread flushes it.
@@ -1072,6 +1072,7 @@ impl BrokerConfig {
         })?;
 
         let mut warnings = Vec::new();
+        // The unknown keys that have Apache's default value. They are reported after the loop.
         let mut unknown_at_default = Vec::new();
         for property in properties.iter() {
             let origin = ConfigValueOrigin::File(path.to_owned(), property.line);
@@ -1153,13 +1154,15 @@ impl BrokerConfig {
         Ok(())
     }
 
-    /// Whether the accounts of `plain_acl.yml` are in effect. If `authenticationEnabled` is set,
-    /// they are not: the broker then uses the user model of RocketMQ 5.3 instead.
+    /// Whether the accounts of `plain_acl.yml` are in effect. Returns false if
+    /// `authenticationEnabled` is set, because the broker then uses the user model of RocketMQ 5.3
+    /// instead.
     pub fn uses_plain_acl(&self) -> bool {
         self.acl_enable && !self.authentication_enabled
     }
 
-    /// Whether requests are checked against the accounts of either kind of access control.
+    /// Whether requests are checked against accounts, either those of `plain_acl.yml` or the users
+    /// of RocketMQ 5.3.
     pub fn has_access_control(&self) -> bool {
         self.acl_enable || self.authentication_enabled
     }

@@ -172,7 +172,7 @@ pub struct ConfigKeyDefinition<C> {
     pub mutability: ConfigKeyMutability,
     /// Whether the option `-m` prints this key.
     pub is_important_field: bool,
-    /// What the key does.
+    /// The description of the key for users.
     pub description: &'static str,
     /// The lowest and the highest valid value, for numbers whose range is checked.
     pub range: Option<(i64, i64)>,

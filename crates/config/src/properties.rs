@@ -316,31 +316,37 @@ pub fn from_environment<'a>(
     known_keys: impl IntoIterator<Item = &'a str>,
     environment: impl Fn(&str) -> Option<String>,
 ) -> BTreeMap<&'a str, String> {
-    let is_url = |value: &str| {
+    let mut values = BTreeMap::new();
+    for key in known_keys {
+        let name = environment_name(key);
+        if let Some(value) = environment(&name)
+            && !is_service_link(&name, &value, &environment)
+        {
+            values.insert(key, value);
+        }
+    }
+    values
+}
+
+/// Whether the variable `name` with this `value` is a service link that Kubernetes or Docker has
+/// set. `environment` looks up another variable.
+fn is_service_link(name: &str, value: &str, environment: &impl Fn(&str) -> Option<String>) -> bool {
+    let is_url = |text: &str| {
         ["tcp://", "udp://", "sctp://"]
             .iter()
-            .any(|scheme| value.starts_with(scheme))
+            .any(|scheme| text.starts_with(scheme))
     };
 
-    known_keys
-        .into_iter()
-        .filter_map(|key| {
-            let name = environment_name(key);
-            let value = environment(&name)?;
-
-            // A `…_NAME` variable counts as a service link only if there is also a `…_PORT` link
-            // variable with the same prefix.
-            let is_link = match name.rsplit_once('_') {
-                Some((_, "PORT")) => is_url(&value),
-                Some((alias, "NAME")) => {
-                    value.starts_with('/')
-                        && environment(&format!("{alias}_PORT")).is_some_and(|port| is_url(&port))
-                }
-                _ => false,
-            };
-            (!is_link).then_some((key, value))
-        })
-        .collect()
+    match name.rsplit_once('_') {
+        Some((_, "PORT")) => is_url(value),
+        // A `…_NAME` variable counts as a service link only if there is also a `…_PORT` link
+        // variable with the same prefix.
+        Some((alias, "NAME")) => {
+            value.starts_with('/')
+                && environment(&format!("{alias}_PORT")).is_some_and(|port| is_url(&port))
+        }
+        _ => false,
+    }
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
-//! Finds the start script in a command for Apache's image, such as `sh mqbroker -c FILE` or
-//! `bash -c 'sleep 5 && ./mqbroker'`. Our images have no shell, so a command that needs one is an
-//! error.
+//! Finds the start script in a container command that was written for Apache's image, such as
+//! `sh mqbroker -c FILE` or `bash -c 'sleep 5 && ./mqbroker'`. Our images have no shell, so a
+//! command that needs one is an error.
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! The system properties (`-Dname=value`) that upstream's JVM would have.
+//! Reads the Java system properties (`-Dname=value`) that would be passed to upstream's JVM.
 //!
 //! Some properties enable security, or specify a directory or the name servers. Such a property is
 //! never ignored: if it cannot take effect, the startup fails. All other JVM options are ignored

@@ -33,8 +33,8 @@ struct Status {
 /// Starts a thread that answers health checks with the result of `probe`. The thread runs until the
 /// process ends.
 ///
-/// Each answer also carries the argument `name_server`, a name server's address. This lets other
-/// processes of the container find out the address, through the function [`name_server`].
+/// Each answer also carries `name_server`, the address of the container's name server. Other
+/// processes of the container get this address by calling the function [`name_server`].
 ///
 /// Does nothing outside of RocketCluster's container images, or in a process that `docker exec` has
 /// started.
@@ -42,9 +42,9 @@ pub fn serve<E: Display>(
     name_server: Option<String>,
     probe: impl Fn() -> Result<(), E> + Send + 'static,
 ) {
-    // A process that `docker exec` has started has its parent outside of the container, so
-    // `getppid` returns `None`. The same is true of the container's first process, so exclude that
-    // process by its id.
+    // Detect a process that `docker exec` has started. Its parent is outside of the container, so
+    // `getppid` returns `None`. The container's first process has no visible parent either, but it
+    // has the id 1.
     let is_first_process = std::process::id() == 1;
     let is_docker_exec = !is_first_process && rustix::process::getppid().is_none();
     if !crate::is_in_image() || is_docker_exec {

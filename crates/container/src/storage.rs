@@ -1,4 +1,4 @@
-//! Whether a directory can be written, and whether it outlives the container.
+//! Checks whether a directory can be written, and whether it outlives the container.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};

@@ -31,8 +31,8 @@ const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(10);
 const CUT_OFF_TIMEOUTS: u32 = 2;
 /// If an election is forced while some member has not reported, the group's epoch and state version
 /// both jump by this amount. The absent member may have seen higher numbers that the name servers
-/// have since lost. The jump makes the new epoch and version exceed those numbers too.
-/// `--bump-revision` serves the same purpose when etcd is restored.
+/// have since lost. The jump makes the new epoch and version exceed those numbers too. etcd's
+/// restore option `--bump-revision` serves the same purpose.
 const FORCED_ELECTION_GAP: u64 = 100_000;
 /// Maximum length of a name or an address in a heartbeat.
 const MAX_TEXT_BYTES: usize = 300;
@@ -206,8 +206,8 @@ impl Controller {
         let committed_state = table.get(&heartbeat.broker_name);
         self.make_room_for_group(table, &heartbeat.broker_name, now)?;
 
-        // Forget the members that have sent no heartbeat for an election timeout (*silent*
-        // members), unless the committed state lists them.
+        // Forget each member that has sent no heartbeat for an election timeout, unless the
+        // committed state lists it.
         let members = &mut self
             .broker_groups
             .entry(heartbeat.broker_name.clone())
@@ -235,10 +235,10 @@ impl Controller {
 
         let id = heartbeat.id;
         if let Some(existing) = members.get(&id) {
-            // The id is already in use: by the sender itself, or by another member. The id is
-            // *provisional* if the controller has assigned it, but has not committed it yet. The
-            // sender may take a provisional id away from another member, if the sender has that id
-            // from its own configuration or store.
+            // The id is already in use, either by the sender itself or by another member. Another
+            // member can lose its id only if that id is *provisional*: assigned by the controller,
+            // but not committed yet. In that case, a sender that has the id from its own
+            // configuration or store takes it over.
             let is_id_provisional =
                 existing.is_id_assigned_by_controller && !is_committed_member(&id);
             let takes_over_id = is_id_provisional && !needs_assigned_id;
@@ -374,33 +374,10 @@ impl Controller {
         let committed_names = table.rows().map(|row| &row.broker_name);
         let names: BTreeSet<_> = committed_names.chain(self.broker_groups.keys()).collect();
 
-        let group_status = |name: &String| {
-            let view = self.view(table, name, now);
-
-            // Take the cluster's name from the committed state, or else from a live member. A group
-            // that has neither is left out.
-            let cluster = view
-                .committed_state
-                .map(|row| &row.cluster)
-                .or_else(|| view.live_heartbeats().next().map(|report| &report.cluster))?;
-
-            let liveness = |member: &ReplicaHeartbeatSession| ReplicaLiveness {
-                is_alive: member.is_alive(now),
-                report: member.last_heartbeat.clone(),
-            };
-            let members = view.sessions.replicas.iter();
-            Some(BrokerGroupFailoverStatus {
-                cluster: cluster.clone(),
-                broker_name: name.clone(),
-                state: view.committed_state.cloned(),
-                members: members
-                    .map(|(id, member)| (*id, liveness(member)))
-                    .collect(),
-                problem: view.problem(),
-            })
-        };
-
-        names.into_iter().filter_map(group_status).collect()
+        names
+            .into_iter()
+            .filter_map(|name| self.view(table, name, now).status())
+            .collect()
     }
 
     /// Promotes the member `target` of a broker group to master. Without a target, promotes the
@@ -432,31 +409,16 @@ impl Controller {
             return Err(ControllerAdminError::UnknownGroup(group.to_owned()));
         }
 
-        // Choose the member to promote. Without a target, prefer an eligible member, then one that
-        // can serve as master, then the most complete log.
         let group_state = view.current_state();
         let master = group_state.and_then(|group_state| view.working_master(group_state));
-        let is_member_eligible = |heartbeat: &ReplicaHeartbeat| {
-            group_state.is_some_and(|group_state| is_eligible(group_state, heartbeat))
-        };
         let successor = match target {
             Some(id) => view
                 .live_heartbeats()
                 .find(|heartbeat| heartbeat.id == id)
                 .ok_or(ControllerAdminError::NotAlive(id))?,
-            None => {
-                let master_id = master.map(|master| master.id);
-                view.live_heartbeats()
-                    .filter(|heartbeat| Some(heartbeat.id) != master_id)
-                    .max_by_key(|heartbeat| {
-                        (
-                            is_member_eligible(heartbeat),
-                            heartbeat.may_lead,
-                            view.log_rank(heartbeat),
-                        )
-                    })
-                    .ok_or(ControllerAdminError::NoSuccessor)?
-            }
+            None => view
+                .best_member_to_promote(group_state, master.map(|master| master.id))
+                .ok_or(ControllerAdminError::NoSuccessor)?,
         };
 
         let id = successor.id;
@@ -471,7 +433,7 @@ impl Controller {
         // An eligible member takes over by a *switchover*: a planned change of the master. Only
         // record the request here. The next heartbeats carry it out.
         if let Some(group_state) = group_state
-            && is_member_eligible(successor)
+            && is_eligible(group_state, successor)
         {
             let request = PendingMasterSwitchover {
                 successor: id,
@@ -523,8 +485,8 @@ impl Controller {
     ///
     /// # Errors
     ///
-    /// If a member that is to be removed is still running. Also if such a member is in sync, unless
-    /// the whole group is removed.
+    /// Fails if the group has no committed state, or if a member to be removed is still running.
+    /// Removing individual members also fails if one of them is in the in-sync set.
     pub fn forget(
         &self,
         table: &BrokerGroupStateTable,
@@ -715,9 +677,9 @@ impl<'a> BrokerGroupElectionView<'a> {
     /// A sort key that is greatest for the member with the most complete log. The lower id wins a
     /// tie.
     fn log_rank(&self, report: &ReplicaHeartbeat) -> impl Ord + use<> {
-        // A master ranks above the slaves of its epoch, whatever offsets they report. The master's
-        // log is never shorter than a slave's, but it can seem so: the master keeps appending, and
-        // its last heartbeat may be older than the slave's.
+        // A master ranks above the slaves of its epoch, whatever offsets they report. A slave's log
+        // is never longer than the master's log. It can only appear longer, if the slave's last
+        // heartbeat is more recent than the master's.
         let is_leading = report.activity == ReplicaActivityInEpoch::Leading;
         let epoch = if is_leading {
             report.seen_epoch
@@ -810,6 +772,21 @@ impl<'a> BrokerGroupElectionView<'a> {
                     !has_resigned,
                     self.log_rank(report),
                 )
+            })
+    }
+
+    /// Chooses a live member other than `master_id`, for a promotion that names no target. Prefers
+    /// an eligible member, then one that can serve as master, then the most complete log.
+    fn best_member_to_promote(
+        &self,
+        state: Option<&BrokerGroupState>,
+        master_id: Option<ReplicaId>,
+    ) -> Option<&'a ReplicaHeartbeat> {
+        self.live_heartbeats()
+            .filter(|report| Some(report.id) != master_id)
+            .max_by_key(|report| {
+                let is_member_eligible = state.is_some_and(|state| is_eligible(state, report));
+                (is_member_eligible, report.may_lead, self.log_rank(report))
             })
     }
 
@@ -933,8 +910,8 @@ impl<'a> BrokerGroupElectionView<'a> {
             next.members.remove(&id);
         }
 
-        // A proposal always leads to a new version, even if nothing changes. The new version tells
-        // the master that its proposal has been handled.
+        // A proposal from the master always leads to a new version, even if the state is unchanged.
+        // The new version tells the master that its proposal has been handled.
         (next != *current || proposal.is_some()).then(|| BrokerGroupState {
             version: current.version + 1,
             ..next
@@ -1010,9 +987,9 @@ impl<'a> BrokerGroupElectionView<'a> {
         ForcedElectionLostBytes(longest_end.map(|end| end.saturating_sub(report.max_phy_offset)))
     }
 
-    /// Describes why the group has no working master, and the remedy. Returns `None` if there is no
-    /// problem. That is the case if the group has a working master, or if this controller became
-    /// the leader so recently that the master's first heartbeat may be yet to come.
+    /// Describes why the group has no working master, and the remedy. Returns `None` if the group
+    /// has a working master. Also returns `None` if this controller has only just become the
+    /// leader, so that the master's first heartbeat may still arrive.
     fn problem(&self) -> Option<String> {
         let name = self.broker_name;
         let missing_members = protocol::wording::plural(self.missing_member_count(), "member");
@@ -1070,6 +1047,30 @@ impl<'a> BrokerGroupElectionView<'a> {
             format!(
                 "{master}, the master, is gone, and no running member is in sync: start it, {last_resort}"
             )
+        })
+    }
+
+    /// Returns the group's status, or `None` if the group has neither a committed state nor a live
+    /// member.
+    fn status(&self) -> Option<BrokerGroupFailoverStatus> {
+        let cluster = match self.committed_state {
+            Some(state) => &state.cluster,
+            None => &self.live_heartbeats().next()?.cluster,
+        };
+
+        let liveness = |member: &ReplicaHeartbeatSession| ReplicaLiveness {
+            is_alive: member.is_alive(self.now),
+            report: member.last_heartbeat.clone(),
+        };
+        let members = self.sessions.replicas.iter();
+        Some(BrokerGroupFailoverStatus {
+            cluster: cluster.clone(),
+            broker_name: self.broker_name.to_owned(),
+            state: self.committed_state.cloned(),
+            members: members
+                .map(|(id, member)| (*id, liveness(member)))
+                .collect(),
+            problem: self.problem(),
         })
     }
 

@@ -94,7 +94,7 @@ impl MasterEpochHistory {
         self.ranges(end).next_back().map_or(0, |(e, _)| e.epoch)
     }
 
-    /// Begins `epoch` at the end of the log. `log` is the range of offsets that the log still has.
+    /// Begins `epoch` at the end of the log. `log` is the range of offsets that are still stored.
     /// Earlier epochs without messages in that range are dropped.
     pub fn begin(&mut self, epoch: u64, log: std::ops::Range<u64>) {
         let has_messages =

@@ -36,8 +36,8 @@ struct SlaveProgress {
     is_connection_closed: bool,
     is_joining_sync_state_set: bool,
     acked_offset: u64,
-    /// The latest time for which the slave is known to have everything that was then in the
-    /// master's log.
+    /// The latest time at which the slave is known to have been caught up. The slave has everything
+    /// that was in the master's log at this time.
     caught_up_at: Option<Duration>,
     /// The value that `caught_up_at` takes once the slave reaches `catch_up_target_offset`.
     catch_up_target_time: Duration,
@@ -63,9 +63,9 @@ pub struct MasterWatermarks {
     /// messages past this offset.
     pub confirm_offset: u64,
     /// The offset up to which the required minimum number of replicas has the log. It is the lowest
-    /// offset that any electable member has acknowledged, or 0 if there are too few electable
-    /// members. A message is acknowledged to its producer only when both this offset and
-    /// `confirm_offset` cover the message.
+    /// offset that any electable slave has acknowledged, or 0 if too few members are in sync. A
+    /// message is acknowledged to its producer only when both this offset and `confirm_offset`
+    /// cover the message.
     pub min_replicas_acked_offset: u64,
     /// Whether enough members are in sync to accept sends.
     pub has_enough_in_sync_replicas: bool,
@@ -331,9 +331,9 @@ impl SyncStateSetTracker {
         self.confirm_offset = self.confirm_offset.max(min_acked_offset.unwrap_or(0));
         let has_enough_in_sync = 1 + self.awaited_slaves().count() >= min_in_sync;
 
-        // The master's *lease* is the time during which no other master can be elected. There are
-        // two ways to renew the lease: the controller confirms a heartbeat of the master, or all
-        // awaited slaves do. The later of the two renewals counts.
+        // The master's *lease* is the time during which no other master can be elected. It is
+        // renewed when a heartbeat of the master is confirmed, either by the controller or by all
+        // awaited slaves. The more recent renewal counts.
         //
         // A renewal by the slaves needs every awaited slave, so its time is that of the oldest
         // confirmation. `confirmed_by_slaves_at` is `None` if an awaited slave has not confirmed
@@ -360,7 +360,8 @@ impl SyncStateSetTracker {
         }
     }
 
-    /// Whether every slave in the committed or proposed set has acknowledged `min_acked_offset`.
+    /// Checks the invariant that the master waits for every electable slave: each slave in the
+    /// committed or the proposed set must have acknowledged at least `min_acked_offset`.
     fn awaits_all_electable_slaves(&self, min_acked_offset: Option<u64>) -> bool {
         self.committed_set
             .iter()

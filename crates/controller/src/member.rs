@@ -36,7 +36,7 @@ pub struct PersistentReplicaState {
     pub seen_state_version: u64,
 }
 
-/// What a member must do.
+/// The role that a member must take in its group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum AssignedReplicaRole {
     /// Neither lead nor follow for now.
@@ -120,8 +120,8 @@ impl ReplicaStateMachine {
         self.broker_group_state.as_ref()
     }
 
-    /// The group's election timeout. While this member knows of no master, the member's own
-    /// configured timeout is returned instead.
+    /// The group's election timeout, or the member's own configured timeout while it knows no group
+    /// state.
     pub fn election_timeout(&self) -> ElectionTimeout {
         self.broker_group_state
             .as_ref()
@@ -154,11 +154,10 @@ impl ReplicaStateMachine {
     ) -> ReplicaHeartbeat {
         self.apply_timeouts(now);
 
-        // `last_sent_heartbeat.activity` holds the member's current activity, which the new
-        // heartbeat reports. If a slave reports its master as lost, the controller may elect
-        // another master, even if the slave never gets the response. So the slave must stop
-        // extending the old master's lease. `has_reported_master_lost` ensures that, and stays set
-        // until the controller answers a heartbeat without such a report.
+        // The new heartbeat reports the member's current activity. If it reports the master as
+        // lost, the controller may elect another master, even if its response never arrives. So
+        // this slave must stop extending the old master's lease now. The flag stays set until the
+        // controller answers a heartbeat that does not report the master as lost.
         self.has_reported_master_lost |= matches!(
             self.last_sent_heartbeat.activity,
             ReplicaActivityInEpoch::MasterRefused | ReplicaActivityInEpoch::MasterSilent
@@ -219,10 +218,9 @@ impl ReplicaStateMachine {
     /// Estimates the number of members in the group. The member reports this estimate if no group
     /// size is configured.
     fn inferred_replica_count(&self, log: &Range<u64>) -> usize {
-        // If the store was written outside of controller mode, its broker most likely had a peer,
-        // and the peer's log may be longer. So the first election must wait for the peers. To
-        // achieve that, report at least two members, and at least as many as this member's id
-        // implies.
+        // A store that was written outside of controller mode most likely had a peer, whose log may
+        // be longer. The first election must wait for that peer. So report at least two members.
+        // Ids start at 1, so the member's own id is a lower bound too.
         let is_foreign = self.persisted_state.log_id.is_none() && !log.is_empty();
         let id = usize::try_from(self.id()).unwrap_or(0).min(MAX_MEMBERS);
         let min_count = if is_foreign { id.max(2) } else { 1 };
@@ -247,8 +245,7 @@ impl ReplicaStateMachine {
         use ReplicaActivityInEpoch::{MasterRefused, MasterSilent, Waiting};
 
         // The controller has received `sent_heartbeat`, which supersedes all earlier heartbeats. So
-        // the member's report of a lost master stands only if `sent_heartbeat` contains that
-        // report.
+        // the controller may act on a lost master only if `sent_heartbeat` itself reports one.
         self.has_reported_master_lost =
             matches!(sent_heartbeat.activity, MasterRefused | MasterSilent);
 
@@ -314,6 +311,7 @@ impl ReplicaStateMachine {
             }
         }
 
+        // Adopt the state. Only the elected master can be asked to hand over its role.
         self.switchover_successor = if is_elected { response.successor } else { None };
         self.persisted_state.replica_count = state.members.len();
         self.persisted_state.seen_state_version = state.version;
@@ -427,8 +425,9 @@ impl ReplicaStateMachine {
         self.sync_state_set_tracker.as_mut()
     }
 
-    /// Whether this member is the master of `epoch`, and it is certain that no other member has
-    /// replaced it before `time`.
+    /// Whether this member is the master of `epoch`, and cannot have been replaced before `time`.
+    /// That is certain if no other member is electable, or if the master's lease extends past
+    /// `time`.
     pub fn has_led_at(&mut self, epoch: u64, time: Duration) -> bool {
         let marks = self
             .tracker(epoch)

@@ -1,8 +1,8 @@
 //! The log of the broker and the name server.
 //!
-//! Many log lines quote text that a client has chosen, and one request can cause many lines. So
-//! that no log statement has to guard against this by itself, the formatter escapes and truncates
-//! every value, and limits how much each statement and all statements together write.
+//! Many log lines quote text that a client has chosen, and one request can cause many lines. The
+//! formatter guards against both, so that individual log statements need not. It escapes and
+//! truncates every value. It also limits the output of each statement, and the total output.
 
 #![warn(missing_docs)]
 
@@ -40,7 +40,8 @@ fn subscriber(
     writer: impl for<'a> MakeWriter<'a> + Send + Sync + 'static,
     clock: impl Fn() -> std::time::Instant + Send + Sync + 'static,
 ) -> impl Subscriber + Send + Sync {
-    // The rate limit formats each line into a buffer, which knows nothing of the writer's colors.
+    // Set the colors on the format too. The rate limiter formats each line into a buffer, which
+    // does not know whether the writer uses colors.
     let format = tracing_subscriber::fmt::format()
         .with_target(false)
         .with_ansi(has_colors);

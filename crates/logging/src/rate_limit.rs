@@ -19,8 +19,8 @@ pub(crate) const VOLUME_PERIOD: Duration = Duration::from_secs(10);
 /// Once all statements together have written this many bytes in a period, each statement gets only
 /// its [`GUARANTEED_BYTES`].
 pub(crate) const MAX_TOTAL_BYTES: usize = 320 << 10;
-/// A statement may write a line if it has written less than this in the period, whatever the other
-/// statements have written. So a flood of lines cannot hide rare errors or role changes.
+/// Each statement may write this many bytes per period, even after [`MAX_TOTAL_BYTES`] is reached.
+/// So a flood of lines cannot hide rare errors or role changes.
 pub(crate) const GUARANTEED_BYTES: usize = 2 << 10;
 
 /// Formats events with `inner`, but drops those that exceed their statement's rate or the total
@@ -34,7 +34,7 @@ pub(crate) struct RateLimitedFormat<F, C> {
     usage: Mutex<Usage>,
 }
 
-/// What the statements have written recently.
+/// The recent output of the log statements, measured against the limits.
 struct Usage {
     period_start: Instant,
     /// The bytes that all statements have written in this period.
@@ -158,7 +158,7 @@ where
             return Ok(());
         };
 
-        // Formatting a value may log, so the lock is not held meanwhile.
+        // Format the line without holding the lock, because formatting a value may itself log.
         let mut line = String::new();
         self.inner
             .format_event(context, Writer::new(&mut line), event)?;

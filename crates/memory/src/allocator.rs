@@ -36,9 +36,9 @@ pub fn trim() {
     }
 }
 
-/// Calls [`trim`] if the resident memory of the process has grown by `min_growth_bytes` since the
-/// last such call. The time spent on trimming is then proportional to the memory that was really
-/// used, however often this function is called.
+/// Calls [`trim`] if the resident memory of the process has grown by at least `min_growth_bytes`
+/// since this function last trimmed. The time spent on trimming thus depends on how much memory was
+/// really used, and not on how often this function is called.
 pub(crate) fn trim_after_growth(min_growth_bytes: usize) {
     static GROWTH: ResidentGrowth = ResidentGrowth::new();
 

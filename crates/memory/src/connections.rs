@@ -20,8 +20,9 @@ const EVICTION_WINDOW: usize = 16;
 /// together. Each of them can hold about 100 KiB of an unfinished TLS handshake or HTTP/2 header
 /// block, which the memory budget does not include.
 pub const MAX_UNIDENTIFIED: usize = 2_048;
-/// Where ordinary clients are anonymous, each of them needs this much of the memory limit. Their
-/// connections can then take at most half of that limit.
+/// On a server whose ordinary clients never identify themselves, the maximum number of such clients
+/// is the memory limit divided by this number. A connection holds about 100 KiB, so these clients
+/// take at most half of the limit.
 const MEMORY_LIMIT_PER_ANONYMOUS_CLIENT: u64 = 200 << 10;
 
 /// The tasks that serve a port's connections.
@@ -39,8 +40,8 @@ pub struct ConnectionTaskSet {
     has_replaced_task: bool,
 }
 
-/// The ports on which a process serves clients. They share the process's file descriptors. So if
-/// the descriptors run out, a new connection can evict a connection of any of these ports.
+/// The ports on which a process serves clients. These ports share the process's file descriptors.
+/// So if the descriptors run out, a new connection can evict a connection of any of these ports.
 #[derive(Clone, Debug, Default)]
 pub struct ClientPorts {
     queues: Arc<Mutex<Vec<Weak<Mutex<EvictionQueue>>>>>,
@@ -49,9 +50,9 @@ pub struct ClientPorts {
 }
 
 impl ClientPorts {
-    /// Raises the limit on unidentified peers to what fits into `memory_limit` bytes, or lifts it if
-    /// that is `None`. This is for a server whose ordinary clients never identify themselves. Call
-    /// this before the first port is added.
+    /// Raises the limit on unidentified peers to the number that fits into `memory_limit` bytes. If
+    /// `memory_limit` is `None`, their number is unlimited. This is for a server whose ordinary
+    /// clients never identify themselves. Call this before the first port is added.
     pub fn allow_anonymous_clients(&mut self, memory_limit: Option<u64>) {
         let capacity = memory_limit
             .and_then(|bytes| usize::try_from(bytes / MEMORY_LIMIT_PER_ANONYMOUS_CLIENT).ok())
@@ -67,7 +68,8 @@ impl ClientPorts {
             .collect()
     }
 
-    /// Whether the ports together have as many connections of unidentified peers as they may.
+    /// Whether the connections of unidentified peers, on all ports together, have reached their
+    /// limit.
     fn is_at_unidentified_limit(&self) -> bool {
         let limit = self.max_anonymous_clients.unwrap_or(MAX_UNIDENTIFIED);
         let queues = self.eviction_queues();
@@ -131,9 +133,9 @@ impl EvictionQueue {
 
     /// Aborts the task of an unidentified peer. Returns false if there is none.
     ///
-    /// The choice falls on the oldest connection of the address that has the most connections in
-    /// the window. A host that keeps opening connections thus evicts its own, and other hosts have
-    /// time to authenticate.
+    /// Only the oldest [`EVICTION_WINDOW`] candidates are considered. The address with the most
+    /// connections among them loses its oldest connection. A host that keeps opening connections
+    /// thus evicts its own, and other hosts have time to authenticate.
     fn evict(&mut self) -> bool {
         let window_len = self.refresh_window();
         let connections_from = |peer: IpAddr| {
@@ -219,6 +221,7 @@ impl ConnectionTaskSet {
             log_panic(ended);
         }
 
+        // If the port is full, the new connection must replace one of this port's connections.
         let is_port_full = self.tasks.len() >= self.max_connections;
         if is_port_full {
             if !self.eviction_queue.lock().evict() {
@@ -226,6 +229,8 @@ impl ConnectionTaskSet {
             }
             self.has_replaced_task = true;
         }
+
+        // The remaining limits apply only to clients, and count all client ports together.
         let Some(client_ports) = &self.client_ports else {
             return Ok(ConnectionSlot { _permit: None });
         };

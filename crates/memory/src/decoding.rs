@@ -1,12 +1,12 @@
 //! Accounts for the memory that requests take once they are decoded. That can be hundreds of times
 //! their length, so it is reserved before a request is decoded.
 //!
-//! There are two pools. Nothing waits while it holds memory of [`MemoryBudget::decoding`], so that
-//! pool is never full for long. Memory of [`MemoryBudget::decoded_requests`] is held while a request
-//! waits for a thread, a quota or the log.
+//! There are two pools. [`MemoryBudget::decoding`] is for requests that are served without waiting,
+//! so it is never full for long. [`MemoryBudget::decoded_requests`] is for requests that may wait
+//! for a thread, a quota or the log.
 //!
-//! A request may wait for either pool while it holds the memory for its encoded form. It never
-//! waits for that memory while it holds memory of these pools, so the waits cannot deadlock.
+//! A request always reserves the memory for its encoded form first, and the memory for its decoded
+//! form afterwards. Because of this fixed order, the waits cannot deadlock.
 
 use std::time::Duration;
 
@@ -16,9 +16,10 @@ use crate::{LARGE_BYTES, MemoryBudget, MemoryReservation, SMALL_BYTES, allocator
 /// found no room.
 pub const DECODING_RETRY_DELAY: Duration = Duration::from_millis(10);
 
-/// When a reservation of this many bytes ends, free memory is returned to the operating system. The
-/// allocator keeps freed memory for the thread that allocated it. Otherwise each thread would keep
-/// as much as its largest request took, even though the requests were decoded one after the other.
+/// When a reservation of at least this many bytes is released, free memory is returned to the
+/// operating system. Without that, the allocator would keep the freed memory for the thread that
+/// allocated it. Each thread would then hold enough for its largest request, even if no two large
+/// requests were ever decoded at the same time.
 const TRIM_BYTES: usize = 8 << 20;
 
 /// The memory that is reserved for a decoded request. It is released on drop, so drop the request
@@ -34,7 +35,8 @@ impl Drop for DecodeReservation {
     fn drop(&mut self) {
         let is_large = |memory: &MemoryReservation| memory.bytes() >= TRIM_BYTES;
         if self.memory.as_ref().is_some_and(is_large) {
-            // The reservation is only an upper bound, and the request may not have been decoded.
+            // Trim only if the process has really grown. The reservation is only an upper bound,
+            // and the request may not have been decoded at all.
             allocator::trim_after_growth(TRIM_BYTES);
         }
     }
@@ -50,9 +52,10 @@ impl From<MemoryReservation> for DecodeReservation {
 
 impl MemoryBudget {
     /// Reserves `bytes` for a request that the calling thread decodes and serves without waiting.
-    /// Returns `None` if there is no room now, which counts as a wait for the pool.
+    /// Returns `None` if there is no room now. The pool's statistics count that case as a wait.
     ///
-    /// Up to [`LARGE_BYTES`] are not counted, because a thread serves one such request at a time.
+    /// A request of up to [`LARGE_BYTES`] needs no reservation, because each thread serves only one
+    /// request at a time.
     pub fn try_reserve_for_decoding(&self, bytes: usize) -> Option<DecodeReservation> {
         if bytes <= LARGE_BYTES {
             return Some(DecodeReservation::default());
@@ -68,8 +71,9 @@ impl MemoryBudget {
     /// Reserves `bytes` for the decoded form of a request that may wait. Returns `None` if there is
     /// no room now.
     ///
-    /// Up to [`SMALL_BYTES`] are not counted. A request of up to [`LARGE_BYTES`] can also use spare
-    /// memory of [`MemoryBudget::requests`], so that large requests do not hold it up.
+    /// A request of up to [`SMALL_BYTES`] needs no reservation. A request of up to [`LARGE_BYTES`]
+    /// can also use spare memory of [`MemoryBudget::requests`], so that large requests do not hold
+    /// it up.
     #[inline]
     pub fn try_reserve_decoded(&self, bytes: usize) -> Option<DecodeReservation> {
         if bytes <= SMALL_BYTES {

@@ -63,7 +63,7 @@ const MIN_BUDGET_BYTES: usize = 16 << 20;
 /// The size of [`MemoryBudget::throttled_oneway_sends`].
 const THROTTLED_ONEWAY_BYTES: usize = 4 << 20;
 
-/// Someone who has a share of the budget.
+/// The owner of a share of the budget.
 #[derive(Debug, PartialEq, Eq, Hash)]
 enum ShareOwner {
     User(Arc<str>),
@@ -97,7 +97,8 @@ pub struct MemoryBudget {
     /// The pool for oneway sends that wait for a quota, which may take hours. This pool comes on
     /// top of the budget, and has a fixed size.
     pub throttled_oneway_sends: MemoryPool,
-    /// The ports whose clients share this budget, and the file descriptors of the process.
+    /// The ports that serve clients. Their clients share both this budget and the file descriptors
+    /// of the process.
     pub client_ports: ClientPorts,
     /// The share of the event loop's time that belongs to the owner of this budget. It is unlimited
     /// for the whole budget.
@@ -145,7 +146,9 @@ impl MemoryBudget {
             return Arc::clone(share);
         }
 
-        // A reservation can outlive its owner's connections, and must still count for that owner.
+        // Remove unused shares before the table has to grow. Keep a share that still has
+        // reservations: they can outlive their owner's connections, and must still count for that
+        // owner.
         if shares.len() == shares.capacity() {
             shares.retain(|_, share| {
                 Arc::strong_count(share) > 1

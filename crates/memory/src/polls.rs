@@ -37,8 +37,9 @@ impl MemoryBudget {
     }
 }
 
-/// Memory that several polls share. It is counted only once for each user, for as long as any of
-/// the user's polls holds a reservation. So no user's polls keep another user's share occupied.
+/// Memory that several polls share. It is charged once to each user who has such a poll, until the
+/// last of that user's polls releases its reservation. So one user's polls never keep memory
+/// charged to another user.
 #[derive(Debug)]
 pub struct SharedLongPollReservation {
     bytes: usize,

@@ -6,8 +6,8 @@
 //! granted its memory eventually.
 //!
 //! Waiting tasks never deadlock, because of three invariants:
-//! - While a task waits for a pool, the only memory of that pool that it holds is *spare* memory,
-//!   which is reserved with `try_reserve_spare`.
+//! - A task that waits for a pool holds no memory of that pool, except *spare* memory. Spare memory
+//!   is reserved with `try_reserve_spare`.
 //! - Spare memory takes up at most half of the pool in total.
 //! - While at most half of the pool is used, a request of any size is granted.
 //!
@@ -31,8 +31,8 @@ use crate::LARGE_BYTES;
 /// The maximum length of a protocol frame. This is also the most by which a single reservation can
 /// exceed the pool's limit.
 const MAX_MESSAGE_BYTES: usize = 16 << 20;
-/// The size of a share, in eighths of the whole pool. One full share leaves spare memory, and two
-/// full shares leave a quarter of the pool.
+/// The size of a share, in eighths of the whole pool. With one full share, the pool is less than
+/// half full, so it still has spare memory. With two full shares, a quarter of the pool is free.
 const SHARE_EIGHTHS: usize = 3;
 
 /// One part of the [`crate::MemoryBudget`]. Clones refer to the same pool. All sizes are in bytes.
@@ -93,7 +93,7 @@ impl MemoryPool {
         condition(self) || self.0.whole.as_ref().is_some_and(condition)
     }
 
-    /// Whether a clone of this handle, or a reservation, refers to the pool.
+    /// Whether the pool is referred to by another handle or by a reservation.
     pub(crate) fn is_in_use(&self) -> bool {
         Arc::strong_count(&self.0) > 1
     }
@@ -183,7 +183,8 @@ impl MemoryPool {
     }
 
     /// Reserves spare memory, which is memory that the caller can do without. Succeeds only if the
-    /// pool stays at most half full. An empty share admits any size that the whole pool can spare.
+    /// pool stays at most half full. If this pool is an empty share, only the whole pool has to
+    /// meet that condition.
     pub fn try_reserve_spare(&self, bytes: usize) -> Option<MemoryReservation> {
         self.take(bytes, |pool, used| {
             let is_empty_share = used == 0 && pool.is_share();
@@ -213,7 +214,8 @@ impl MemoryPool {
     /// calls. The caller must keep polling the future or drop it, because all later callers wait
     /// behind it.
     ///
-    /// Only the first caller of each share waits for the whole pool, so users take turns.
+    /// In a share, only the first waiting caller joins the queue of the whole pool. So users take
+    /// turns there.
     pub async fn reserve(&self, bytes: usize) -> MemoryReservation {
         if let Some(reservation) = self.try_reserve(bytes) {
             return reservation;
@@ -226,6 +228,8 @@ impl MemoryPool {
             return self.retry_when_freed(|| self.take(bytes, fits)).await;
         };
 
+        // This pool is a share. Wait for room in the share first, and then for room in the whole
+        // pool.
         loop {
             self.retry_when_freed(|| fits(self, self.counted()).then_some(()))
                 .await;
@@ -234,7 +238,8 @@ impl MemoryPool {
             let take_room = || whole.take(bytes.min(self.limit()), fits);
             let room = whole.retry_when_freed(take_room).await;
 
-            // Small reservations may have filled the share in the meantime.
+            // This fails if small reservations have filled the share in the meantime. In that case,
+            // start over.
             if let Some(reservation) = self.take_in_share(room, bytes, fits) {
                 return reservation;
             }
@@ -269,13 +274,14 @@ impl MemoryPool {
         used <= limit / 2 || used + bytes <= limit - kept_for_small
     }
 
-    /// Like [`MemoryPool::fits`], for a caller that does not wait for its turn.
+    /// Like [`MemoryPool::fits`], for a caller that has not queued up. Such a caller may overtake
+    /// waiting tasks only if its reservation is not large.
     fn fits_now(&self, used: usize, bytes: usize) -> bool {
         (bytes <= LARGE_BYTES || self.waiting() == 0) && self.fits(used, bytes)
     }
 
-    /// Reserves `bytes` if `fits` agrees. `fits` gets a pool and the bytes that count in that pool.
-    /// For a share, it is also asked about the whole pool.
+    /// Reserves `bytes` if `fits` returns true. `fits` is called with a pool and the number of
+    /// bytes in use there. If this pool is a share, `fits` must return true for the whole pool too.
     fn take(
         &self,
         bytes: usize,
@@ -286,7 +292,8 @@ impl MemoryPool {
             return Some(self.granted(bytes));
         };
 
-        // A user who is over its share must not take memory from the others even for a moment.
+        // Check the share first. A user who is over its share must not take memory from the others
+        // even for a moment.
         if !fits(self, self.counted()) {
             return None;
         }
@@ -294,8 +301,8 @@ impl MemoryPool {
         self.take_in_share(room, bytes, fits)
     }
 
-    /// Completes a reservation in this share. `room` is a reservation in the whole pool, for as
-    /// many of the `bytes` as can count there.
+    /// Completes a reservation in this share. `room` is the matching reservation in the whole pool.
+    /// It covers `bytes`, up to the size of the share.
     fn take_in_share(
         &self,
         mut room: MemoryReservation,
@@ -312,7 +319,8 @@ impl MemoryPool {
         Some(self.granted(bytes))
     }
 
-    /// Counts `bytes` in this pool alone, if `fits` agrees. Returns the previous count.
+    /// If `fits` returns true, adds `bytes` to this pool's count, but not to that of the whole
+    /// pool. Returns the previous count.
     fn add_if(&self, bytes: usize, fits: impl Fn(&Self, usize) -> bool) -> Option<usize> {
         let add = |used| fits(self, used).then(|| used + bytes);
         let before = self.0.counted_bytes.try_update(SeqCst, SeqCst, add).ok()?;
@@ -350,8 +358,8 @@ impl MemoryPool {
         }
     }
 
-    /// Returns how many of `bytes` are within the limit and how many exceed it, if they come on top
-    /// of `used` bytes.
+    /// Splits `bytes` into the part that is within the limit and the part that exceeds it, given
+    /// that `used` bytes are already in use.
     fn split_at_limit(&self, used: usize, bytes: usize) -> (usize, usize) {
         let within_limit = bytes.min(self.limit().saturating_sub(used));
         (within_limit, bytes - within_limit)

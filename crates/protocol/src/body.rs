@@ -161,8 +161,8 @@ names! {
 
     /// Where a consumer group starts to read a queue for which it has no stored offset.
     ConsumeFromWhere {
-        /// Start at the end of the queue. As an exception, start at offset 0 if the topic is a
-        /// retry topic, or if the message at offset 0 is still in memory.
+        /// Start at the end of the queue, unless the topic is a retry topic or the message at
+        /// offset 0 is still in memory. In those two cases, start at offset 0.
         #[default]
         ConsumeFromLastOffset = "CONSUME_FROM_LAST_OFFSET",
         /// Deprecated; clients treat it like `ConsumeFromLastOffset`.
@@ -543,8 +543,8 @@ bodies! {
         offset_table: BTreeMap<String, BTreeMap<i32, i64>>,
         /// The queues for which consumers have committed an offset to a slave instead of the
         /// master. The keys are the same as in `offset_table`. Each value is the master's consumer
-        /// offset, as the slave knew it before the commit. Only the responses of our own slaves
-        /// contain this field.
+        /// offset that the slave had before the consumer's commit replaced it. Only the responses
+        /// of our own slaves contain this field.
         #[serde(skip_serializing_if = "Option::is_none")]
         slave_commit_table: Option<BTreeMap<String, BTreeMap<i32, i64>>>,
         /// A queue offset in the state log. The slave has checked `slave_commit_table` against all
@@ -1276,8 +1276,8 @@ bodies! {
         /// The broker's `host:port` for clients.
         #[serde(skip_serializing_if = "Option::is_none")]
         broker_addr: Option<String>,
-        /// A list of maps. Each map has group names as keys, and the group's statistics for each
-        /// topic as values.
+        /// A list of maps from a group name to that group's statistics, which have one entry for
+        /// each topic.
         consume_stats_list: Vec<BTreeMap<String, Vec<ConsumeStats>>>,
         /// Sum of all lags, in messages.
         total_diff: i64,
@@ -1471,8 +1471,9 @@ bodies! {
         half: i64,
         /// The backlog by consumer group.
         groups: Vec<UnreadByGroup>,
-        /// The time since the broker last stored a message, in milliseconds. Only the time after
-        /// the broker stopped accepting new messages counts. The value is capped at ten minutes.
+        /// The time since the broker last stored a message, or since it stopped accepting new
+        /// messages if that was later. The unit is milliseconds. The value is capped at ten
+        /// minutes.
         quiet_ms: i64,
         /// The topics that no consumer group reads, such as dead-letter topics, each with its
         /// number of messages.

@@ -20,10 +20,11 @@ const ZSTD_RLE_BLOCK: u32 = 1;
 const ZLIB_WINDOW_BITS: u8 = 15;
 /// The `windowBits` with which zlib reads the gzip format.
 const GZIP_WINDOW_BITS: u8 = 16 + ZLIB_WINDOW_BITS;
-/// The number of blocks that any body may have. Encoders write up to three for a short body.
+/// The number of blocks that a body may have regardless of the output limit. Encoders write up to
+/// three for a short body.
 const FREE_BLOCKS: usize = 8;
-/// A body may have one more block for this many bytes of the output limit. Encoders write blocks of
-/// 16 KiB or more by default.
+/// In addition to [`FREE_BLOCKS`], a body may have `limit / BYTES_PER_BLOCK` blocks, where `limit`
+/// is the output limit. Encoders write blocks of 16 KiB or more by default.
 const BYTES_PER_BLOCK: usize = 1024;
 
 /// Why a body cannot be decompressed.
@@ -73,8 +74,9 @@ pub fn decompress_gzip(body: &[u8], limit: usize) -> Result<Vec<u8>, DecompressE
     inflate(body, GZIP_WINDOW_BITS, limit).ok_or(DecompressError::Damaged)
 }
 
-/// The number of blocks that may be decoded for `limit` bytes of output. Each block can make the
-/// decoder build new code tables, however short it is, so the output alone does not bound the work.
+/// The number of blocks that may be decoded for `limit` bytes of output. A limit on the output
+/// alone does not bound the work, because even a very short block can make the decoder build new
+/// code tables.
 fn allowed_blocks(limit: usize) -> usize {
     FREE_BLOCKS + limit / BYTES_PER_BLOCK
 }
@@ -87,12 +89,13 @@ fn inflate(body: &[u8], window_bits: u8, limit: usize) -> Option<Vec<u8>> {
     let mut content = Vec::new();
     let mut length = 0;
 
-    // A block is longer than a byte. This also ends the loop for a truncated body, on which the
-    // decoder makes no progress.
+    // Each block takes more than one byte, so a body cannot have more blocks than bytes. This bound
+    // also ends the loop for a truncated body, on which the decoder makes no progress.
     let mut remaining_blocks = allowed_blocks(limit).min(body.len());
 
     while length < limit {
-        // The decoder stops when the buffer is full, and at the end of the header and of each block.
+        // The decoder returns when the buffer is full, and at the end of the header and of each
+        // block. Grow the buffer in the first case, and count a block in the others.
         if length == content.len() {
             let room = length.max(FIRST_CAPACITY).min(limit - length);
             content.reserve_exact(room);
@@ -116,7 +119,7 @@ fn inflate(body: &[u8], window_bits: u8, limit: usize) -> Option<Vec<u8>> {
     Some(content)
 }
 
-/// Cuts the blocks of a ZSTD frame off after the first `count` of them, without decoding them.
+/// Returns the first `count` blocks of a ZSTD frame, without decoding them.
 fn first_zstd_blocks(blocks: &[u8], count: usize) -> &[u8] {
     let mut end = 0;
     for _ in 0..count {

@@ -138,7 +138,7 @@ pub struct MasterElectionRecord {
     pub time_ms: i64,
 }
 
-/// What the name servers have agreed on about a broker group.
+/// The state of a broker group that the name servers have agreed on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct BrokerGroupState {
@@ -191,7 +191,7 @@ impl BrokerGroupState {
     }
 }
 
-/// What a member does in the epoch [`ReplicaHeartbeat::seen_epoch`].
+/// The activity of a member in the epoch [`ReplicaHeartbeat::seen_epoch`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReplicaActivityInEpoch {
     /// The member is not following a master, and does not report that a master has failed.
@@ -251,7 +251,7 @@ pub struct ReplicaHeartbeat {
     /// The newest [`BrokerGroupState::version`] that the member has seen.
     #[serde(rename = "seenVersion")]
     pub seen_state_version: u64,
-    /// What the member is doing in `seen_epoch`.
+    /// The member's activity in `seen_epoch`.
     pub activity: ReplicaActivityInEpoch,
     /// The new in-sync set that the master proposes. The proposal applies to the version of the
     /// group state that `seen_state_version` names. Only a master sets this field.

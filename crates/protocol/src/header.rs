@@ -931,7 +931,7 @@ headers! {
     ViewBrokerStatsDataRequestHeader {
         /// The counter, such as `TOPIC_PUT_NUMS`.
         stats_name: String,
-        /// What was counted, such as a topic or `topic@group`.
+        /// The subject of the counter, such as a topic or `topic@group`.
         stats_key: String,
     }
 
@@ -1020,8 +1020,8 @@ headers! {
         /// If set, the response reports the group's lag in this lite topic only. Otherwise it
         /// covers all lite topics.
         lite_topic: Option<String>,
-        /// The response lists the lite topics with the worst lag. This field is the maximum length
-        /// of each such list.
+        /// The maximum length of each of the response's lists of the lite topics with the worst
+        /// lag.
         top_k: Option<i32>,
     }
 

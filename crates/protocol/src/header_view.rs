@@ -27,9 +27,9 @@ use super::{LanguageCode, json};
 /// Size of a binary header without remark and ext fields.
 const BINARY_FIXED: usize = 21;
 
-/// The maximum number of ext fields in a header. A request has a few dozen at most, but the response
-/// with a topic's route can have one for each broker. Without a limit, the map that holds the fields
-/// could be 20 times as large as the longest header.
+/// The maximum number of ext fields in a header. A request has a few dozen at most, but the
+/// response with a topic's route can have one for each broker. The limit bounds memory: a map of
+/// many short fields can be 20 times as large as their header.
 pub(crate) const MAX_EXT_FIELDS: usize = 16_384;
 
 /// The maximum number of fields in a [`JsonHeaderFieldIndex`]. The header of a send request has 14
@@ -357,7 +357,8 @@ impl<'a> RemotingHeaderView<'a> {
     }
 }
 
-/// A JSON header in a form that the fast parser rejects. No current client writes such headers.
+/// The fields of a JSON header that only the slower parser for fastjson's dialect accepts. No
+/// current client writes such headers.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct SlowPathJsonHeader {

@@ -70,8 +70,8 @@ pub struct ExhaustedQuota {
     pub limit: u64,
 }
 
-/// What a broker knows about its own health and that of its group. The broker's metrics report the
-/// same values.
+/// A broker's report on its own health and that of its group. The broker's metrics report the same
+/// values.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct BrokerHealthReport {
@@ -81,8 +81,8 @@ pub struct BrokerHealthReport {
     pub elects_master: bool,
     /// The group's replica counts. Only a master knows `in_sync`; other members report 0.
     pub replicas: ReplicaCounts,
-    /// Whether the controller does not answer. No new master can be elected while that is the case.
-    /// Applies only in controller mode.
+    /// True if the broker gets no responses from the controller. No new master can be elected while
+    /// that is the case. Applies only in controller mode.
     pub lacks_controller: bool,
     /// If this member is not a master and does not follow a master, the reason and how to fix it.
     /// Applies only in controller mode.
@@ -93,7 +93,8 @@ pub struct BrokerHealthReport {
     /// seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub file_awaiting_repair: Option<String>,
-    /// A description of the latest corrupted range that the broker has given up since it started.
+    /// A description of the latest corrupted range that the broker has given up as lost. Only
+    /// ranges that were given up since the broker started are considered.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub latest_loss: Option<String>,
     /// The statuses with which send requests have failed in the last half minute. Each status maps

@@ -35,9 +35,9 @@ pub const MAX_DECODING_BYTES: usize = memory::peak_of(MAX_REQUEST_MEMORY);
 /// decoded before its sender is authenticated, and is not charged to the memory budget.
 pub const MAX_HEADER_MEMORY: usize = 1 << 20;
 
-/// The maximum length of a text whose content affects the estimated memory of a document. The
-/// longest such texts are `null` and `$ref`, with each character written as an escape sequence. A
-/// dry run need not copy any longer text.
+/// The maximum length of a keyword, in bytes. The keywords `null` and `$ref` affect the estimated
+/// memory of a document, and are longest if each character is written as an escape sequence. A
+/// longer text cannot be a keyword, so a dry run (see [`decoding_bytes`]) need not copy it.
 const MAX_KEYWORD_BYTES: usize = 24;
 
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
@@ -121,7 +121,8 @@ pub(crate) fn from_slice_charged<T: DeserializeOwned>(
     Ok(typed::read(&value)?)
 }
 
-/// Like [`from_request`], for a document with a table that is too large for a tree of values.
+/// Like [`from_request`], for a document that contains one large table. The table is decoded row by
+/// row, because it would take too much memory as a [`Value`].
 ///
 /// The table is the first object whose key is `table_key`. It is left out of the result. Instead,
 /// each of its members is passed to `keep_row`, which returns how many bytes of memory stay in use

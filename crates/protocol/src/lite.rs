@@ -195,7 +195,7 @@ pub struct LiteSubscriptionChange {
     pub offset_option: Option<LiteOffsetOption>,
 }
 
-/// What a [`LiteSubscriptionChange`] does.
+/// The kind of a [`LiteSubscriptionChange`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum LiteSubscriptionAction {

@@ -37,7 +37,8 @@ pub const MAX_NAMES_PER_REQUEST: usize = 65_536;
 pub const REPLY_TOPIC_SUFFIX: &str = "_REPLY_TOPIC";
 
 const SEPARATOR: &str = "%";
-/// The prefixes that stay in front of the namespace in a qualified name.
+/// The prefixes that mark a kind of topic, such as `%DLQ%`. In a qualified name, they stay in front
+/// of the namespace.
 const KIND_PREFIXES: [&str; 4] = [
     RETRY_GROUP_TOPIC_PREFIX,
     DLQ_GROUP_TOPIC_PREFIX,

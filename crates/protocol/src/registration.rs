@@ -1,8 +1,9 @@
 //! Decodes the body of a broker's registration, within the memory limit of a request.
 //!
 //! A registration can have more topics than any other request. So the topics are decoded one by
-//! one, and only the fields that routes need are kept. That leaves room for all the topics that fit
-//! into a frame. RocketCluster's brokers split a large table over several registrations anyway.
+//! one, and only the fields that routes need are kept. This way, even a full frame of topics stays
+//! within the memory limit. RocketCluster's brokers split a large table over several registrations
+//! anyway.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +34,7 @@ const VERSION_STATIC_MAPPINGS: i32 = 413;
 type TopicTable = BTreeMap<String, TopicConfig>;
 
 impl RegisterBrokerBody {
-    /// The memory, in bytes, that decoding a compressed registration takes at most. For any other
+    /// The maximum memory for decoding a compressed registration, in bytes. For any other
     /// registration, see [`json::decoding_bytes`].
     pub const MAX_COMPRESSED_DECODING_BYTES: usize = MAX_INFLATED_BYTES + json::MAX_DECODING_BYTES;
 

@@ -28,7 +28,7 @@ const RECORD_END: char = '\u{2}';
 const CONSUME_SUCCESS: &str = "0";
 const CONSUME_FAILED: &str = "4";
 
-/// What has happened to a message.
+/// The kind of event that a trace record describes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub enum TraceType {
     /// A producer has sent the message.

@@ -91,8 +91,8 @@ pub trait RaftEntryLog {
     /// ([`super::member::RaftMember::applied_and_persisted_index`]).
     fn base(&self) -> RaftLogCompactionPoint;
 
-    /// Returns the index of the last entry that was appended or adopted. For an empty log, returns
-    /// `base().index`.
+    /// Returns the index of the last entry that was appended or [adopted](Self::adopt). For an
+    /// empty log, returns `base().index`.
     fn last_index(&self) -> u64;
 
     /// Returns the term of an entry in `base().index ..= last_index()`, or `None` if the entry is
@@ -139,7 +139,8 @@ pub trait RaftEntryLog {
         payload: &[u8],
     ) -> io::Result<RaftEntryDescriptor>;
 
-    /// Makes a frame that the send path appended to the CommitLog the next entry of the log.
+    /// Registers a frame as the next entry of the log. The send path has already appended this
+    /// frame to the CommitLog.
     fn adopt(&mut self, entry: &RaftEntryDescriptor) -> io::Result<()>;
 
     /// Drops the entry at `index` and all later entries. **The truncation is durable when the call
@@ -151,8 +152,9 @@ pub trait RaftEntryLog {
     /// returns.
     fn reset(&mut self, base: RaftLogCompactionPoint) -> io::Result<()>;
 
-    /// The last index that is as durable as `flushDiskType` promises: flushed under SYNC_FLUSH,
-    /// written under ASYNC_FLUSH. It never exceeds the last appended or adopted index.
+    /// Returns the index of the last persisted entry. Under SYNC_FLUSH, an entry counts as
+    /// persisted once it is flushed. Under ASYNC_FLUSH, it only has to be written. The result never
+    /// exceeds [`Self::last_index`].
     fn persisted(&self) -> u64;
 }
 
@@ -167,8 +169,8 @@ pub trait HardStateStore {
 /// A member that may have lost acknowledged entries neither votes nor counts toward a commit, until
 /// one of two things has happened:
 /// - It has caught up to a commit index that was read after its restart.
-/// - It follows a leader for whom **all** voters voted. Then no member has more entries than that
-///   leader.
+/// - It follows a leader for whom **all** voters voted. In that case, no member has more entries
+///   than the leader.
 ///
 /// This state is part of the [`HardState`], so it survives a second restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -179,8 +181,9 @@ pub enum RaftMemberDataLossState {
     /// The member has its term and its vote, but it may lack the tail of its log: the machine went
     /// down under ASYNC_FLUSH.
     LostTail = 1,
-    /// The member began with an empty volume and has forgotten its votes and acknowledgements. It
-    /// does not confirm reads either.
+    /// The member began with an empty volume and has forgotten its votes and acknowledgements.
+    /// Besides not voting, it does not confirm the leadership when the leader handles a read-index
+    /// request.
     Empty = 2,
 }
 

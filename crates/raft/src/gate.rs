@@ -13,7 +13,7 @@ pub enum RaftProposalRejection {
     /// The gate is closed for a moment, while the membership changes or the leadership is
     /// transferred.
     Paused,
-    /// Too many bytes are not committed yet.
+    /// The uncommitted part of the log exceeds its size limit.
     Full,
 }
 

@@ -131,8 +131,8 @@ pub struct RaftPendingActions {
     pub messages: Vec<RaftPeerMessage>,
     /// The new end of the committed part of the log, if that end has moved.
     pub new_commit: Option<RaftCommitWatermark>,
-    /// The new role, term and leader, if any of them changed. After a change of term, the outcome
-    /// of producers' send requests that are still waiting from an earlier term is unknown.
+    /// The new role, term and leader, if any of them changed. Producers' send requests from an
+    /// earlier term may still be waiting. Once the term has changed, their outcome is unknown.
     pub new_role: Option<RaftRoleState>,
     /// Whether the log was emptied and now starts where the leader's log starts.
     pub was_log_reset: bool,
@@ -335,9 +335,9 @@ pub struct RaftMember<L: RaftEntryLog, F> {
     /// The `(index, term)` that this member's log must reach before the member counts as recovered.
     /// The leader sends this target in its response to a rejoin request.
     ///
-    /// Normally, the index is a commit index that the leader had after this member started. If this
-    /// member has an empty volume, the index belongs to an entry that was written after this member
-    /// started.
+    /// Normally, the index is the leader's commit index, read after this member started. But if
+    /// this member has an empty volume, it is the index of a new entry that the leader wrote after
+    /// that start.
     recovery_target: Option<(u64, u64)>,
     /// The tick at which this member last sent a rejoin request.
     last_rejoin_request_tick: u64,
@@ -345,7 +345,8 @@ pub struct RaftMember<L: RaftEntryLog, F> {
     last_heard_tick_by_peer: BTreeMap<u64, u64>,
     /// Followers that have not responded since the last heartbeat to them.
     peers_owing_heartbeat_response: BTreeSet<u64>,
-    /// The last tick at which a majority of the voters was able to acknowledge entries.
+    /// The last tick at which a majority of the voters was recovered, and so could acknowledge
+    /// entries. It is also reset while this member is not the leader.
     last_quorum_tick: u64,
     /// The newest known incarnation of each other member. An incarnation is a number that
     /// identifies one run of a member, from its start to its stop.
@@ -472,9 +473,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             last_persist_progress_tick: 0,
             ineligible_to_lead_since_tick: None,
             random_election_timeout_ticks: 0,
-            // `randomize_election_timeout` draws a timeout only if the real (term, role, leader)
-            // differs from this value. No member starts as the leader, so the role `Leader` forces
-            // the first draw, at the end of this function.
+            // A placeholder that forces the first draw of an election timeout, at the end of this
+            // function. A timeout is drawn when the real (term, role, leader) differs from this
+            // value, and no member starts as the leader.
             state_at_last_timeout_draw: (0, StateRole::Leader, 0),
             // Mix in the id, so that members with the same seed draw different timeouts.
             rng_state: settings.election_timeout_seed
@@ -519,7 +520,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     }
 
     /// Tells the member that retention has moved the beginning of the log. The member drops the
-    /// group configurations that were superseded by the time of the new beginning.
+    /// group configurations that applied only to the deleted entries.
     pub fn compacted(&mut self) -> Result<(), RaftMemberError> {
         let base = self.log().base().index;
         debug_assert!(base <= self.raw_node.raft.raft_log.applied);
@@ -615,6 +616,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         // Raft library retries the read that failed.
         let _ = self.raw_node.store().take_read_error();
 
+        // Drop a message that the Raft library must not see. Fail if the leader's log contradicts
+        // what this member has committed.
         if !self.validate_and_sanitize(&mut message, frames) {
             return Ok(());
         }
@@ -656,8 +659,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             {
                 self.count_vote(message)?
             }
-            // The leader uses the next two kinds of responses for flow control: they regulate how
-            // much it sends to the follower. These responses carry no entries and no snapshot.
+            // On the leader, heartbeat responses and append responses also drive flow control,
+            // which regulates how much is sent to the follower. These responses carry no entries
+            // and no snapshot.
             RaftPeerMessageType::HeartbeatResponse if is_leader_of_message_term => {
                 let entries = &[];
                 let snapshot = None;
@@ -956,9 +960,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             self.raw_node.on_persist_ready(number);
         }
 
-        // The queue of acknowledgements is only roughly in index order. Checking just its front is
-        // still safe. If an acknowledgement is queued behind one with a higher index, it merely
-        // waits longer.
+        // Send the acknowledgements whose entries are persisted. The queue is only roughly in index
+        // order, but checking just its front is safe: an acknowledgement that is queued after one
+        // with a higher index merely waits longer.
         while self
             .acks_awaiting_persist
             .front()

@@ -130,7 +130,7 @@ pub struct RaftPeerMessage {
     /// Whether the sender started with an empty volume. Such a member has lost not only its log,
     /// but also the record of its votes.
     pub sender_started_with_empty_disk: bool,
-    /// The sender must not lead now ([`super::member::LeaderIneligibility`]).
+    /// Whether the sender is currently ineligible to lead ([`super::member::LeaderIneligibility`]).
     pub is_sender_ineligible_to_lead: bool,
     /// Opaque bytes that the receiver sends back unchanged. There are at most [`MAX_CONTEXT`] of
     /// them.

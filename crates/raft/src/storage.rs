@@ -25,8 +25,8 @@ fn weight(descriptor: &RaftEntryDescriptor) -> usize {
     match descriptor.kind {
         // The Raft library keeps a total of uncommitted bytes. It creates these two kinds of
         // entries itself, and adds their size to the total before they have a frame. When an entry
-        // is committed, the library subtracts the entry's weight. The weight must not exceed the
-        // size that was added, so the weight is 0.
+        // is committed, the library subtracts the entry's weight. A weight of 0 ensures that it
+        // never subtracts more than it has added.
         RaftEntryKind::Empty | RaftEntryKind::Change => 0,
         RaftEntryKind::Records | RaftEntryKind::Tables => {
             ((descriptor.frame_len / FRAME_BYTES_PER_WEIGHT) as usize + 1).min(WEIGHTS.len())

@@ -10,10 +10,10 @@
 //! Adding a frame to the outbox wakes the task.
 //!
 //! Input and output are charged to the process's [`memory::MemoryBudget`]. The task stops reading
-//! while it waits for memory for a long frame. Unless the connection forwards requests to another
-//! server, it also stops reading while the peer leaves too much output unread. If a connection
-//! holds memory that other connections are waiting for, it is closed when its peer makes no
-//! progress. A connection uses only its user's share of the budget; see [`Connection::memory`].
+//! while it waits for memory for a long frame. It also stops reading while the peer leaves too much
+//! output unread, unless the connection forwards requests to another server. If a connection holds
+//! memory that other connections are waiting for, it is closed when its peer makes no progress. A
+//! connection uses only its user's share of the budget; see [`Connection::memory`].
 
 mod input;
 mod output;
@@ -67,15 +67,16 @@ const MEMORY_REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 /// protocol instead, its first four bytes usually decode to a larger value.
 const MAX_PLAUSIBLE_FRAME: usize = 1 << 30;
 
-/// The total size of the unanswered requests that one user can have relayed to a connection. A
-/// larger request is relayed when it is the user's only one.
+/// The maximum total size of one user's requests that have been relayed to a connection and are
+/// still unanswered. A single larger request is allowed if the user has no other such request.
 const MAX_RELAYED_BYTES: usize = 1024 * 1024;
 
 /// A relayed request counts as at least this size, which limits the number of small requests.
 const MIN_RELAYED_BYTES: usize = 4 * 1024;
 
-/// The total size of the short responses that may be relayed to a connection while its output stays
-/// overdrawn. A peer that is only busy reading a long response does not reach this limit.
+/// The maximum total size of the short responses that are relayed to a connection while its [output
+/// is overdrawn](Connection::is_output_overdrawn). Beyond this limit, the connection is closed. A
+/// peer that is only busy reading a long response does not reach the limit.
 const MAX_OVERDRAFT_BYTES: usize = 64 * 1024;
 
 /// A marker value for `Connection::request_deferral_us`. It means that the service is handling a
@@ -248,7 +249,8 @@ pub struct Connection {
     outbox_backpressure_bytes: usize,
     outbox_hard_limit_bytes: usize,
     whole_memory: MemoryBudget,
-    /// The share of the peer's address. `None` if peers need not authenticate.
+    /// The share of the memory budget that belongs to the peer's IP address. `None` if peers need
+    /// not authenticate.
     address_memory: Option<Arc<MemoryBudget>>,
     /// See [`Connection::set_user_memory`].
     user_memory: OnceLock<Arc<MemoryBudget>>,
@@ -257,7 +259,8 @@ pub struct Connection {
     /// The lock that lets only one large response be queued at a time; see
     /// [`Connection::response_turn`].
     large_response_lock: Arc<tokio::sync::Mutex<()>>,
-    /// The remaining part of [`MAX_RELAYED_BYTES`] for each user who is relaying requests.
+    /// A semaphore for each user who is relaying requests. It tracks how much of
+    /// [`MAX_RELAYED_BYTES`] that user has left.
     relay_windows: Mutex<Vec<(Box<str>, Weak<Semaphore>)>>,
     /// Notified when the connection is no longer congested, or has closed.
     outbox_drained: Notify,
@@ -389,14 +392,14 @@ impl Connection {
         }
     }
 
-    /// Sets the cell that tells the event loop whose time the connection's task uses. The
-    /// connection updates the cell when its peer authenticates.
+    /// Sets the cell that tells the event loop to which time share the connection's task is
+    /// charged. The connection updates the cell when its peer authenticates.
     pub(crate) fn set_time_share_cell(&self, cell: TimeShareCell) {
         self.time_share.get_or_init(|| cell);
     }
 
-    /// Moves the connection's task to its user's time share, or lifts the limit if the peer has
-    /// authenticated and has no share.
+    /// Charges the connection's task to its user's time share. If the authenticated peer has no
+    /// share, the task's time becomes unlimited.
     #[cold]
     fn update_time_share(&self) {
         if let Some(cell) = self.time_share.get() {
@@ -421,9 +424,11 @@ impl Connection {
         }
     }
 
-    /// The budget to which the connection's memory is charged. That is the share of its user, or
-    /// the share of its address until the peer has authenticated. A peer that is identified but has
-    /// no share, such as another server, uses the whole budget.
+    /// Returns the budget to which the connection's memory is charged.
+    ///
+    /// If peers must authenticate, a connection starts with the share of its IP address, and moves
+    /// to the share of its user after authentication. The whole budget is used if peers need not
+    /// authenticate, or if the peer is identified but has no share, like another server.
     #[inline]
     pub fn memory(&self) -> &MemoryBudget {
         match &self.address_memory {
@@ -523,8 +528,8 @@ impl Connection {
         self.needs_backpressure(self.unsent_bytes())
     }
 
-    /// Whether the connection is congested while the pool for its output is overdrawn. Then even
-    /// short frames must be limited.
+    /// Whether the connection is [congested](Self::is_congested), and its pool for responses is
+    /// also far beyond its limit. In that state, even short frames must be limited.
     pub fn is_output_overdrawn(&self) -> bool {
         self.memory().responses.is_overdrawn() && self.is_congested()
     }
@@ -681,8 +686,8 @@ impl Connection {
         self.send_with_body(&head, response.body)
     }
 
-    /// Counts a short relayed response toward [`MAX_OVERDRAFT_BYTES`], and closes the connection
-    /// beyond that limit.
+    /// Counts a short relayed response toward [`MAX_OVERDRAFT_BYTES`], and closes the connection if
+    /// that limit is exceeded. The count is reset if the output is not overdrawn.
     fn count_overdraft(&self, bytes: usize) {
         if !self.is_output_overdrawn() {
             self.overdraft_bytes.store(0, Ordering::Relaxed);
@@ -745,13 +750,14 @@ impl Connection {
         pending_response.response(timeout).await
     }
 
-    /// Like [`Connection::invoke`], for a request that another client has caused. The request first
-    /// waits until the peer has read its earlier output, and until the memory budget has room. So
-    /// the other client can neither overfill the outbox nor overdraw the budget.
+    /// Like [`Connection::invoke`], for a request that is sent on behalf of another client. The
+    /// request first waits until the peer has read its earlier output, and until the memory budget
+    /// has room. So the other client can neither overfill the outbox nor overdraw the budget.
     ///
-    /// If the other client's user is given as `sender`, the request also waits until the peer has
-    /// answered enough of that user's earlier requests. One user's backlog therefore waits outside
-    /// the outbox, where it delays neither the peer's own responses nor other users' requests.
+    /// `sender` is the other client's user, if known. With a sender, the request also waits while
+    /// that user has too many unanswered requests on this connection. One user's backlog therefore
+    /// stays outside the outbox, where it delays neither responses to the peer nor other users'
+    /// requests.
     ///
     /// # Errors
     ///
@@ -765,11 +771,15 @@ impl Connection {
         let deadline = Instant::now() + timeout;
         let bytes = command.payload_bytes();
 
+        // Wait until the sender has few enough unanswered requests. The permit is held until the
+        // response arrives.
         let wait_for_window = self.relay_permit(sender, bytes);
         let Ok(_relay_permit) = tokio::time::timeout_at(deadline, wait_for_window).await else {
             return Err(InvokeError::Timeout(self.peer.to_string(), timeout));
         };
 
+        // Wait for the turn to queue output, and for memory. A small request skips this wait unless
+        // the connection is congested.
         let wait_for_room = async {
             if bytes <= SMALL_BYTES && !self.is_congested() {
                 return None;
@@ -804,7 +814,8 @@ impl Connection {
         window.acquire_many_owned(counted_bytes as u32).await.ok()
     }
 
-    /// Returns the semaphore of `sender`, which exists while any request holds or awaits a permit.
+    /// Returns the semaphore that limits the relayed requests of `sender`. The semaphore exists
+    /// only while a request holds or awaits one of its permits.
     fn relay_window(&self, sender: &str) -> Arc<Semaphore> {
         let mut windows = self.relay_windows.lock();
         let entry = windows.iter().find(|(user, _)| &**user == sender);
@@ -1267,6 +1278,8 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
                 // The next iteration collects the outbox, or reads into the grown buffer.
                 WakeEvent::Outbox | WakeEvent::Grown => {}
                 event @ (WakeEvent::Timer | WakeEvent::Resumed) => {
+                    // The resume signal makes the deferred request due now, as if its delay had
+                    // ended.
                     if matches!(event, WakeEvent::Resumed) {
                         self.request_deferred_until = Some(Instant::now());
                     }
@@ -1426,7 +1439,8 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
             .batch_end(self.connection, local, &mut self.output.tail);
         self.service_timer = self.service.timer(local);
 
-        // The first request shows to whom the connection belongs.
+        // The first request can identify the connection's user, which changes the budget. If so,
+        // charge the output to the new pool.
         let response_pool = &self.connection.memory().responses;
         if !self.output.is_charged_to(response_pool) {
             self.output.charge_to(response_pool);
@@ -1485,8 +1499,8 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         // Find the pools whose memory this connection holds until the peer sends or reads more.
         let response_pool = &self.connection.memory().responses;
         let pools = [
-            // The input may instead be waiting for a deferred request. Its pool counts in that case
-            // too.
+            // This includes an input buffer that is held up by a deferred request, rather than by
+            // the peer.
             self.input.blocked_pool(),
             self.output.holds_memory().then_some(response_pool),
         ];
@@ -1618,8 +1632,8 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         }
     }
 
-    /// Writes the output that TLS has buffered. Every read does that, too, so this is needed only
-    /// while the task does not read. The only possible event is a failure.
+    /// Writes the output that TLS has buffered. This is needed only while reading is paused,
+    /// because each read flushes that output too. Returns an event only if the write fails.
     fn poll_flush_output(&mut self, cx: &mut Context<'_>) -> Poll<WakeEvent> {
         match Pin::new(&mut self.io).poll_flush(cx) {
             Poll::Ready(Err(error)) => Poll::Ready(WakeEvent::Failed(error)),
@@ -1709,7 +1723,7 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
     ) -> Result<(), ConnectionCloseReason> {
         let mut consumed_bytes = 0;
         self.has_undispatched_frames = false;
-        // Every caller has just set `last_active_at`, which saves reading the clock here.
+        // Use `last_active_at` instead of reading the clock. Every caller has just set it.
         self.time_slice.update(self.last_active_at);
 
         let result = loop {
@@ -1759,8 +1773,8 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
 
     /// Handles the frame that starts at `offset` in the read buffer.
     ///
-    /// Normally the frame stays in the buffer, for the caller to consume. The exception is a
-    /// response that is relayed to another peer: that response takes the whole buffer with it
+    /// The frame stays in the buffer for the caller to consume, unless it is a response that is
+    /// relayed to another peer. Such a response takes the whole buffer with it
     /// (`BufferHandedOver`).
     fn dispatch_frame(
         &mut self,

@@ -182,8 +182,7 @@ pub fn serve(address: SocketAddr, health: Arc<dyn HealthCheck>) -> io::Result<He
     start(listener, address, health, false)
 }
 
-/// Like [`serve`], but for the case that the user has configured no port and the default port is
-/// used.
+/// Like [`serve`], for a default port that the user has not configured.
 ///
 /// Apache RocketMQ's servers open no such port, so our default port must not get in the way of
 /// other programs. If the port is in use, this function returns `None`. If another of our servers
@@ -296,16 +295,7 @@ async fn accept_loop(
             let permitted_release = permitted_release.clone();
             let health = Arc::clone(&health);
             let metrics_pages = Arc::clone(&metrics_pages);
-            async move {
-                let asks_for_port = request.method().as_str() == listen::RELEASE;
-                Ok(match permitted_release {
-                    Some(port_release) if asks_for_port => port_release
-                        .close_port_and_respond()
-                        .await
-                        .map(Either::Left),
-                    _ => handle_request(&request, health, metrics_pages).await,
-                })
-            }
+            async move { Ok(route(&request, permitted_release, health, metrics_pages).await) }
         });
     }
 
@@ -325,6 +315,24 @@ async fn accept_loop(
         () = async { while connections.tasks.join_next().await.is_some() {} } => {}
     }
     Ok(())
+}
+
+/// Releases the port if `request` asks for that and the client is permitted to do so. Passes any
+/// other request to [`handle_request`].
+async fn route(
+    request: &Request<Incoming>,
+    permitted_release: Option<PortRelease>,
+    health: Arc<dyn HealthCheck>,
+    metrics_pages: Arc<Mutex<MetricsPages>>,
+) -> Response<Either<Full<Bytes>, MetricsBody>> {
+    let asks_for_port = request.method().as_str() == listen::RELEASE;
+    match permitted_release {
+        Some(port_release) if asks_for_port => port_release
+            .close_port_and_respond()
+            .await
+            .map(Either::Left),
+        _ => handle_request(request, health, metrics_pages).await,
+    }
 }
 
 /// Serves HTTP/1 until the future is dropped, which closes all connections.

@@ -1,9 +1,10 @@
-//! Bounds the memory of the pages of `/metrics` that clients have not read yet.
+//! Bounds the memory for responses to `/metrics` that clients have not read yet. A *page* is the
+//! rendered text of such a response.
 //!
-//! At most [`MAX_UNSENT_PAGES`] pages exist at a time. While that many are being sent, further
-//! requests share the newest page, until the oldest page has reached the age [`READ_TIMEOUT`]. The
-//! next request then discards the oldest page and renders a new one. So clients that do not read
-//! can neither lock out a collector, nor make its metrics older than that timeout.
+//! At most [`MAX_UNSENT_PAGES`] pages exist at a time. At that limit, a new request shares the
+//! newest page. But if the oldest page is older than [`READ_TIMEOUT`], the request discards that
+//! page and renders a new one. So clients that do not read cannot lock out a metrics collector, and
+//! the metrics that it gets are never older than that timeout.
 
 use std::io;
 use std::pin::Pin;

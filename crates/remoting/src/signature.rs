@@ -43,7 +43,7 @@ impl fmt::Debug for Credentials {
 }
 
 impl Credentials {
-    /// The account with which this user signs requests to the controller.
+    /// Derives the credentials with which this user signs requests to the controller.
     #[must_use]
     pub fn for_controller(&self) -> Self {
         let (access_key, secret_key) = account::derive(&self.access_key, &self.secret_key);

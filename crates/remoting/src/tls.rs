@@ -49,9 +49,9 @@ struct LoadedTlsConfig<T> {
     /// When the certificate expires, in seconds since 1970. `None` if no certificate was loaded
     /// from a file.
     certificate_expiry_unix_secs: Option<i64>,
-    /// The verifier that checks whether a connecting peer has a server certificate, which
-    /// identifies the peer as another server. It is set only in a server configuration that
-    /// verifies client certificates.
+    /// Checks whether a connecting peer is another server, which is the case if its certificate is
+    /// valid for a server. It is set only in a server configuration that verifies client
+    /// certificates.
     peer_server_cert_verifier: Option<Arc<rustls::client::WebPkiServerVerifier>>,
 }
 

@@ -2,7 +2,8 @@
 
 use std::sync::atomic::AtomicUsize;
 
-/// The descriptors of one process that count toward the part for clients.
+/// Counts the descriptors that clients and long-lived files use in one process. Both draw on the
+/// same part of the limit on open files.
 #[derive(Debug)]
 pub(crate) struct DescriptorUsage {
     pub(crate) long_lived_files: AtomicUsize,

@@ -5,9 +5,8 @@
 //! which is drained by a single tokio task, called a *driver*. More drivers are woken only when
 //! there is a backlog (`docs/adr/0023-event-loop.md`).
 //!
-//! Tasks are polled in the order in which they were woken. They use tokio's sockets and timers as
-//! usual. The exception are tasks whose [`TimeShare`] has used up its time: they let all other
-//! tasks go first.
+//! Tasks use tokio's sockets and timers as usual. They are polled in the order in which they were
+//! woken, unless their [`TimeShare`] has used up its time. Such tasks let all other tasks go first.
 
 mod time_share;
 
@@ -27,8 +26,8 @@ use crate::context::IS_DRIVING;
 /// The number of ready tasks per awake driver above which another driver is woken. One send request
 /// and the pull requests that it triggers stay below this limit, so their tasks run on one thread.
 const MAX_BACKLOG_PER_DRIVER: usize = 4;
-/// The minimum number of drivers, even with only one worker thread. With two drivers, even the
-/// single-threaded simulation tests the case in which one driver overtakes another.
+/// The minimum number of drivers, even with only one worker thread. A second driver lets the
+/// single-threaded simulation cover the case in which one driver overtakes another.
 const MIN_DRIVERS: usize = 2;
 
 /// An executor that runs inside a tokio runtime. It uses the runtime in which its first task is
@@ -228,12 +227,15 @@ struct Driver {
 /// What a driver does next.
 enum DriverStep {
     Run(ReadyTask, TimeShare),
-    /// Only postponed tasks are ready, so tokio can poll the sockets before the next round.
+    /// Only postponed tasks are ready. Yield, so that tokio polls the sockets before the next
+    /// round.
     EndRound,
     Sleep,
 }
 
 impl Driver {
+    /// Sleeps until this driver is woken, and then runs tasks until none is ready. Repeats that
+    /// until the event loop is dropped.
     async fn run(self) {
         loop {
             self.wakeup.notified().await;
@@ -241,12 +243,15 @@ impl Driver {
                 return;
             };
 
+            // From now on, this driver counts as running. `next_step` makes it idle again.
             {
                 let mut queue = scheduler.run_queue.lock();
                 queue.notified_driver_count -= 1;
                 queue.running_driver_count += 1;
             }
 
+            // A new round may begin only after the driver has yielded to tokio, which then polls
+            // the sockets. Waiting for the wakeup counts as yielding.
             let mut has_yielded = true;
             loop {
                 match self.next_step(&scheduler, has_yielded) {

@@ -79,8 +79,8 @@ impl ControllerLeaderState {
     }
 
     /// Whether this leader holds its lease, which means that a majority has confirmed this leader
-    /// within the lease duration. A newer leader may exist even then, but it was elected less than
-    /// one lease duration ago.
+    /// within the lease duration. Even then a newer leader may exist, but only one that was elected
+    /// less than one lease duration ago.
     pub(super) fn has_lease(&self, now: Duration) -> bool {
         self.is_confirmed_within(self.election_timeout.leader_lease(), now)
     }
@@ -106,8 +106,8 @@ impl ControllerLeaderState {
         recent.count() >= self.followers_needed_for_quorum
     }
 
-    /// Whether the leader has lost contact with the majority. This is the case if the leader has no
-    /// lease, although it has been in office long enough to obtain one.
+    /// Whether the leader has lost contact with the majority: it has no lease, although it has been
+    /// the leader for long enough to obtain one.
     pub(super) fn is_cut_off(&self, now: Duration) -> bool {
         !self.has_lease(now) && now >= self.leader_since + self.election_timeout.leader_lease()
     }

@@ -137,8 +137,8 @@ pub(super) fn open(
         None => RaftLogFileContents::default(),
     };
 
-    // The directory must belong to the configured controller. An unused directory is exempt: it
-    // holds no votes or entries, so a typo in the configuration can still be corrected.
+    // The directory must belong to the configured controller, unless it holds no votes or entries
+    // yet. This exception lets the user correct a typo in the configuration.
     let has_entered_a_term = stored_state.as_ref().is_some_and(|state| state.term != 0);
     let has_had_entries = !contents.entries.is_empty() || contents.base_index != 0;
     let is_used = has_entered_a_term || has_had_entries;

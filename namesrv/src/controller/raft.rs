@@ -27,8 +27,8 @@ use super::transport::{self, RaftThreadEvent};
 
 const TICK: Duration = Duration::from_millis(TICK_MS);
 /// A follower considers the leader lost when the leader has been silent for this fraction of the
-/// election timeout. The brokers of a dledger group wait longer. The controller can afford a
-/// shorter wait, because a needless election among the name servers interrupts no client.
+/// election timeout. The controller can afford a shorter wait than the brokers of a dledger group,
+/// because a needless election among the name servers interrupts no client.
 const LEADER_SILENCE: f64 = 0.4;
 /// When the Raft log has more entries than this, the leader appends the table of broker groups
 /// again, so that compaction can drop all earlier entries. Otherwise the log would keep growing,
@@ -320,23 +320,12 @@ impl ControllerRaftDriver {
         }
 
         // If the table that this leader has proposed is now committed, adopt that table. Each row
-        // of the table describes a broker group. A new epoch in a row means that the group has
-        // elected a master.
+        // of the table describes a broker group.
         let changed_rows = match &mut state.leadership {
             Some(leadership) => leadership.adopt_proposal_if_committed(applied_index),
             None => Vec::new(),
         };
-        for (old_row, row) in &changed_rows {
-            let has_elected_master = match old_row {
-                Some(old_row) => old_row.epoch != row.epoch,
-                // A new group starts with an election.
-                None => true,
-            };
-            if has_elected_master {
-                let reason = row.election.reason.to_string();
-                *state.master_elections_by_reason.entry(reason).or_default() += 1;
-            }
-        }
+        count_master_elections(&mut state.master_elections_by_reason, &changed_rows);
 
         drop(state);
         self.shared.raft_loop_iteration_ended.notify_waiters();
@@ -396,10 +385,10 @@ impl ControllerRaftDriver {
         log.set_proposed_content(table_json);
         self.member.propose_pending()?;
 
-        // The call of `leadership.propose` has made the leader wait for the commit of `index`. If
-        // this entry was not appended, another entry will get that index. The leader would then
-        // mistake the commit of the other entry for the commit of this table. So return an error,
-        // because an error restarts the member and discards the proposal.
+        // Since `leadership.propose`, the leader has been waiting for the entry at `index` to be
+        // committed. If the table was not appended, another entry will get that index, and the
+        // leader would mistake that entry's commit for the table's. So return an error, which
+        // restarts the member and discards the proposal.
         let is_appended = registration.is_ok() && self.member.log().term(index) == Some(term);
         if !is_appended {
             return Err(RaftMemberError::State("the leader could not append an entry").into());
@@ -423,6 +412,26 @@ impl ControllerRaftDriver {
             && let Ok(body) = transport::encode(&message, self.member.log())
         {
             permit.send(body);
+        }
+    }
+}
+
+/// Adds the master elections among `changed_rows` to `counts_by_reason`. Each item of
+/// `changed_rows` is the old and the new state of a broker group.
+fn count_master_elections(
+    counts_by_reason: &mut BTreeMap<String, u64>,
+    changed_rows: &[(Option<BrokerGroupState>, BrokerGroupState)],
+) {
+    for (old_row, row) in changed_rows {
+        let has_elected_master = match old_row {
+            // Each election starts a new epoch.
+            Some(old_row) => old_row.epoch != row.epoch,
+            // A new group starts with an election.
+            None => true,
+        };
+        if has_elected_master {
+            let reason = row.election.reason.to_string();
+            *counts_by_reason.entry(reason).or_default() += 1;
         }
     }
 }

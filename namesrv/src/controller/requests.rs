@@ -357,9 +357,9 @@ impl ControllerRequestProcessor {
         let group = heartbeat.broker_name.clone();
 
         // The *elector*, which elects the groups' masters, must be told when a broker's connection
-        // closes. The flag below arranges that. A forwarded heartbeat does not set the flag,
-        // because it arrives on a follower's connection, and the closing of that connection says
-        // nothing about the broker.
+        // closes. `has_received_heartbeats` marks this connection as a broker's. A forwarded
+        // heartbeat does not set that flag, because it arrives on a follower's connection, whose
+        // closing says nothing about the broker.
         connection_state.has_received_heartbeats |= is_direct;
 
         // Record the heartbeat here and not in the spawned task. Otherwise the elector could learn
@@ -854,9 +854,9 @@ impl ControllerRequestProcessor {
 
         let client = &self.forwarding_client;
 
-        // Fail with `NoLeader` only if the request can safely be retried. If the request is a
-        // change, and the leader may have received it without responding, report instead that the
-        // outcome is unknown.
+        // Fail with `NoLeader` only if the request can safely be retried. If the leader may have
+        // received a change request but has not responded, report instead that the outcome is
+        // unknown.
         match client.invoke_or_disconnect(leader, request, timeout).await {
             Ok(reply) if reply.code == response::CONTROLLER_NOT_LEADER => Err(NoLeader),
             Ok(reply) => Ok(reply),

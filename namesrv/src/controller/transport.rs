@@ -28,7 +28,7 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause after a failed send. It avoids constant DNS lookups for a peer that is absent.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// What wakes the Raft thread.
+/// An event that wakes the Raft thread.
 pub(super) enum RaftThreadEvent {
     /// A received Raft message, the frames of its entries, and a semaphore permit. While the permit
     /// is held, the message counts towards the size limit for messages that wait for the Raft

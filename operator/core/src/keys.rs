@@ -1,4 +1,4 @@
-//! What the operator needs to know about the keys in `spec.broker.config`.
+//! Looks up, validates and compares the keys and values in `spec.broker.config`.
 
 use config::broker::{BrokerConfig, CLAMPED_KEYS, KEYS};
 use config::key::{ConfigKeyDefinition, ConfigKeyMutability};

@@ -8,6 +8,23 @@
 //! Invariant: a plan restarts at most **one** pod of each broker group. Further pods restart only
 //! when all pods are ready and registered again. In a cluster with four or more groups, brokers of
 //! different groups can restart together.
+//!
+//! # Terms
+//!
+//! - A *record* is the state that the operator stores with each StatefulSet, so that the next
+//!   reconcile can continue from it.
+//! - A *refusal* is a change of the spec that the operator rejects.
+//! - A cluster is *on hold* if it cannot be turned into the requested cluster. The operator then
+//!   makes no changes to it.
+//! - An *image check* is a test pod that runs a new image before that image reaches the servers.
+//! - An *operator update* is a change of the pod templates that comes from a new operator version,
+//!   not from the spec.
+//! - The *rollout guard* records which pod settings work, and rolls back the settings that fail.
+//! - A *start check* is a test pod that detects whether the cause of a rollback is gone.
+//! - A *fence* is a config update that stops a broker from accepting messages.
+//! - A *rebuild* restarts a broker with an empty volume.
+//! - A pod is *given up* if it is down and not expected back.
+//! - A pod is *stranded* if it cannot be scheduled, because its volume is on an unavailable node.
 
 mod dynamic_config;
 mod failover;
@@ -96,7 +113,8 @@ impl ReconcilePlan {
         }
     }
 
-    /// Whether the plan has no change in progress and waits for nothing.
+    /// Returns true if all changes have finished: no pod is outdated, and no step is due or
+    /// waiting.
     pub fn is_converged(&self) -> bool {
         self.outdated.is_empty()
             && self.waiting.is_empty()
@@ -301,39 +319,43 @@ fn is_surplus_member(cluster: &ValidatedClusterSpec, pod: &str) -> bool {
 
 /// Makes the plan for one reconcile from the requested spec and the observed state.
 ///
-/// Planning has two phases:
-/// 1. Turn a copy of the requested spec into the spec that can be applied now. To do so, restore
-///    the progress of earlier reconciles, and then advance that progress.
-/// 2. Build the Kubernetes objects, and compare them with the running pods.
+/// Planning has five phases:
+/// 1. Restore the progress of earlier reconciles into a copy of the requested spec.
+/// 2. Advance that progress. The copy is then the spec that can be applied now.
+/// 3. Build the Kubernetes objects from that spec.
+/// 4. Compare the objects with the running servers.
+/// 5. Choose the disruptive step, and assemble the plan.
 ///
-/// The *rollout guard* takes part in both phases. It notes which pod settings work, and rolls back
-/// the settings that fail.
-///
-/// Each step reports the changes that it refuses, and what it is waiting for.
+/// The [module documentation](self) defines the terms. Each step reports the changes that it
+/// refuses, and what it is waiting for.
 pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> ReconcilePlan {
-    // Complete a copy of the spec with the progress that earlier reconciles have recorded.
+    // Phase 1: restore the progress of earlier reconciles into a copy of the spec.
     let mut cluster = cluster.clone();
-    // Changes that would stop the pod of a claim that is being deleted are postponed.
+
+    // Postpone the changes that would stop a pod whose claim is being deleted.
     let postponed_stop = terminating_claims::postpone_stops(&mut cluster, observed);
+
     // A recreated cluster that has kept all its volumes must not be restored from a backup.
     cluster.broker.restored |= retention::resumes_all_groups(&cluster, observed);
+
     let pools = pools::restore_progress(&mut cluster, observed);
     let mut rollout_guard = rollback::RolloutGuard::restore_progress(&mut cluster, observed);
     security::apply_effective_security(&mut cluster, observed);
 
-    // A *refusal* is a change of the spec that the operator rejects. Two refusals put the whole
-    // cluster on hold: a switch to or from dledger, and the removal of an unfinished migration from
-    // the spec. Every refusal that is added later blocks only the change that it refuses.
+    // Two refusals put the whole cluster on hold: a switch to or from dledger, and the removal of
+    // an unfinished migration from the spec.
     let mut refusals = Vec::from_iter(reject_dledger_switch(&cluster, observed));
     refusals.extend(migration::restore_progress(&mut cluster, observed));
     let is_on_hold = !refusals.is_empty();
     let may_act = !cluster.paused && !is_on_hold;
     let may_scale = may_act && !cluster.hibernated;
 
+    // Each refusal from here on blocks only the change that it refuses.
     refusals.extend(failover::restore_progress(&mut cluster, observed));
     refusals.extend(pools.refusal);
 
-    // Decide which groups exist for now, and how many brokers each of them has.
+    // Phase 2: advance the progress. First decide which groups exist for now, and how many brokers
+    // each of them has.
     let scaling = scaling::scale(&mut cluster, observed, may_scale);
     let migration = migration::advance(&mut cluster, observed, may_scale, &mut refusals);
     let resize = if is_on_hold {
@@ -344,8 +366,7 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
     refusals.extend(resize.refusals);
     refusals.extend(reject_unknown_fence(&cluster));
 
-    // Test new images in an *image check* before they reach the servers. `image_plan.waiting` is
-    // set while such a check is pending.
+    // Check new images before they reach the servers.
     let image_plan = if may_act {
         image_check::decide(&cluster, observed, |image| rollout_guard.is_good(image))
     } else {
@@ -353,35 +374,38 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
     };
     cluster.rollout.image_check.clone_from(&image_plan.waiting);
 
-    // Failover is not turned on or off while a new image is being checked.
+    // Failover is not turned on or off while an image check is pending.
     let failover_rollout = if may_scale && image_plan.waiting.is_none() {
         failover::advance(&mut cluster, observed)
     } else {
         failover::FailoverRolloutPlan::default()
     };
 
-    // `cluster` is final from here on, so the Kubernetes objects can be built. An *operator update*
-    // is a change of the pod templates that comes from a new operator version, not from the spec.
-    // The StatefulSets keep their old templates while an operator update or an image check is
-    // pending.
+    // Phase 3: build the Kubernetes objects. `cluster` is final from here on.
+    //
+    // The StatefulSets keep their old templates while an operator update is pending.
     let (mut objects, waiting_update) = update::build_effective(&cluster, observed);
     let queued_operator_update = waiting_update.or_else(|| rollout_guard.pending_update(&cluster));
+
+    // They also keep their old templates while an image check is pending. The console takes its
+    // image from the resulting records, so it is pinned afterwards.
     image_plan.hold_templates(observed, &mut objects);
     update::pin_console(&cluster, &mut objects);
     refusals.extend(image_plan.refusal);
+
     if cluster.hibernated {
         hibernate::stop_all(&mut objects);
     }
 
-    // A pod is *given up* if it is down and not expected back. Such a pod does not count against
-    // its PodDisruptionBudget.
+    // Build the PodDisruptionBudgets again, so that pods that are given up do not count against
+    // them.
     objects.pod_disruption_budgets =
         disruption_budget::build(&cluster, |name: &str| is_given_up(&cluster, observed, name));
 
     // For the groups that are being removed, record since when their masters have been absent.
     scaling::lost::record(&cluster, observed, &mut objects);
 
-    // Decide which volumes are kept, and which ones grow.
+    // Decide which volumes outlive their pods.
     let last_good = rollout_guard.last_good_versions();
     let claim_updates = retention::apply(
         &cluster,
@@ -390,6 +414,8 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
         &last_good,
         &mut objects,
     );
+
+    // Decide which volumes grow or change their storage class.
     let volume_expansions = keep_claim_templates(&cluster, &mut objects, observed, &mut refusals);
 
     if let Some(why) = &observed.unusable_tls_secret {
@@ -399,14 +425,16 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
         });
     }
 
-    // Compare the running servers with the objects. Some servers need new values for config keys
-    // that can change at runtime, and some need a restart.
+    // Phase 4: compare the objects with the running servers.
+    //
+    // Find the brokers that need new values for config keys that can change at runtime.
     let mut config_updates = dynamic_config::configure(&cluster, &mut objects, observed);
+
+    // Find the pods that need a restart.
     let rolling_restart = plan_rolling_restart(&cluster, &objects, observed);
     assert_one_restart_per_group(&rolling_restart.restarts);
 
-    // A *fence* is a config update that stops a broker from accepting messages. Hold a fence back
-    // if its broker cannot be spared yet.
+    // Hold a fence back if its broker cannot be spared yet.
     let fence_wait = dynamic_config::hold_fences(
         &cluster,
         observed,
@@ -414,17 +442,19 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
         &mut config_updates,
     );
 
-    // The operator keeps a *record* of its progress for each StatefulSet. The rollout guard is the
-    // last step that changes these records, so they are written into the objects afterwards.
-    // `start_checks` are pods that test whether the cause of a rollback is gone.
+    // The rollout guard judges the current pod settings, and starts a rollback if they fail.
     if may_scale {
         refusals.extend(rollout_guard.review(&cluster, observed, &objects, &rolling_restart));
     }
+
+    // `finish` is the last step that changes the records, so they are written into the objects only
+    // after it.
     let start_checks = rollout_guard.finish(&cluster, &rolling_restart, &mut objects);
     objects.write_records();
 
-    // Decide on requests to rebuild a broker with an empty volume. A rebuild waits until all other
-    // changes have finished.
+    // Phase 5: choose the disruptive step, and assemble the plan.
+    //
+    // A requested rebuild waits until all other changes have finished.
     let ongoing_change = if resize.step.is_some() || !cluster.broker.interim_group_sizes.is_empty()
     {
         Some("the size of broker groups is changing")
@@ -449,6 +479,7 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
     let claim_refusals =
         terminating_claims::protect(&cluster, observed, &rolling_restart.outdated, &mut objects);
 
+    // Several of the steps above may propose a disruptive step, but a plan takes at most one.
     let disruption = if may_act {
         let membership_step = resize.step.or(failover_rollout.step);
         choose_disruption(
@@ -462,6 +493,7 @@ pub fn plan(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) -> Recon
         None
     };
 
+    // Collect what each step is waiting for.
     let mut waiting = Waits::from_iter([
         (WaitReason::Migration, migration.waiting.clone()),
         (WaitReason::ClaimTerminating, postponed_stop),
@@ -611,9 +643,8 @@ fn assert_safe_stops(plan: &ReconcilePlan, observed: &ObservedCluster) {
             continue;
         };
 
-        // A broker is not running if its volume is on an unavailable node (the pod is *stranded*),
-        // or if its claim is unbound. Such a broker may be *rebuilt*, that is, restarted with an
-        // empty volume, without further checks.
+        // A broker is not running if its pod is stranded or its claim is unbound. Such a broker may
+        // be rebuilt without further checks.
         let has_no_volume = pod.is_stranded() || observed.has_unbound_claim(name);
         if is_rebuild && has_no_volume {
             continue;
@@ -711,9 +742,8 @@ fn reject_unknown_fence(cluster: &ValidatedClusterSpec) -> Option<RejectedSpecCh
     })
 }
 
-/// Keeps the live claim templates of the StatefulSets in `objects`, because Kubernetes does not
-/// allow changing the templates of an existing StatefulSet. The live templates replace the desired
-/// ones.
+/// Replaces the desired claim templates of the StatefulSets in `objects` with the live ones,
+/// because Kubernetes does not allow changing the templates of an existing StatefulSet.
 ///
 /// Returns an expansion for each StatefulSet whose spec asks for larger volumes or another storage
 /// class, so that these changes can be made separately. If the spec asks for smaller volumes, a
@@ -797,9 +827,8 @@ fn plan_volume_change(
         return Ok(None);
     };
 
-    // The spec shrinks the volumes if it asks for less than the live template. But a volume can be
-    // smaller than its template. So the spec grows the volumes as soon as it asks for more than the
-    // smallest volume.
+    // Shrinking is measured against the live template. Growth is measured against the smallest
+    // volume, because a volume can be smaller than its template.
     let smallest_size =
         smaller_size(Some(template_size.clone()), smallest_claim_size).unwrap_or_default();
     let shrinks = size_bytes(&desired_size) < size_bytes(&template_size);

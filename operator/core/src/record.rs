@@ -1,6 +1,6 @@
-//! What the operator records about each StatefulSet (`docs/adr/0020-records.md`). The operator
-//! cannot rely on the live Kubernetes objects for these facts, because anybody may scale, edit or
-//! delete those objects.
+//! The state that the operator records for each StatefulSet (`docs/adr/0020-records.md`). The
+//! operator cannot rely on the live Kubernetes objects for these facts, because anybody may scale,
+//! edit or delete those objects.
 //!
 //! A record is stored as JSON in an annotation of its StatefulSet, so the record changes together
 //! with the pod template. The ConfigMap with the same name holds a copy of the record. The copy is
@@ -36,7 +36,7 @@ pub type StatefulSetRecords = BTreeMap<String, StatefulSetRecord>;
 /// For each ordered topic, the names of the broker groups that host it.
 pub type TopicPlacements = BTreeMap<String, BTreeSet<String>>;
 
-/// What the next reconcile has to know about the name servers or a broker group.
+/// The state of the name servers or of a broker group that one reconcile passes to the next.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct StatefulSetRecord {
@@ -71,7 +71,8 @@ pub struct StatefulSetRecord {
     pub(crate) failover_stage: FailoverStage,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) migration_stage: Option<MigrationStage>,
-    /// Since when the group has had no master. Recorded only for a group that is to be removed.
+    /// The time since which the group has had no master. Recorded only for a group that is to be
+    /// removed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) master_absence: Option<MasterAbsence>,
     /// Whether this group is listed in the spec's `lostBrokerGroups` although that entry is stale.
@@ -110,7 +111,13 @@ impl StatefulSetRecord {
             .into_iter()
             .filter_map(|meta| meta.name.as_ref().zip(annotation(meta)));
 
-        for (name, text) in texts.filter(|copy| parsed_copies.insert(*copy)) {
+        for (name, text) in texts {
+            // The ConfigMap's copy usually equals the StatefulSet's record. Parse it only once.
+            let is_new_copy = parsed_copies.insert((name, text));
+            if !is_new_copy {
+                continue;
+            }
+
             let Ok(record) = serde_json::from_str::<Self>(text) else {
                 continue;
             };
@@ -270,8 +277,8 @@ impl AppliedPodSettings {
     /// are changed: the server container, and the *tool containers* for backup and restore.
     ///
     /// The tool containers normally get the tools image of `version`. If `version` was built
-    /// without tool containers, they are removed instead. But if the pod has a restore container,
-    /// all tool containers stay, because the broker must not start without the restore.
+    /// without tool containers, they are removed instead, unless the pod has a restore container.
+    /// All tool containers then stay, because the broker must not start without the restore.
     pub(crate) fn with_images_of(mut self, version: &AppliedVersion) -> Self {
         self.operator_version.clone_from(&version.operator_version);
 
@@ -329,7 +336,7 @@ pub(crate) fn config_hashes(files: Option<&BTreeMap<String, String>>) -> Vec<Str
     texts.map(|text| config_hash(text.as_bytes())).collect()
 }
 
-/// Since when a broker group has had no master.
+/// The time since which a broker group has had no master.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct MasterAbsence {
@@ -347,7 +354,7 @@ pub(crate) struct MasterAbsence {
     pub(crate) generation: Option<i64>,
 }
 
-/// What the next reconcile has to know about the rollout of new settings to the pods.
+/// The progress of rolling out new settings to the pods, which one reconcile passes to the next.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct RolloutRecord {

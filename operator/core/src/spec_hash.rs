@@ -4,8 +4,8 @@
 //! change that comes with a new operator version waits until it is the cluster's turn to be
 //! updated. The operator recognizes a change of the spec by a changed fingerprint. So a spec must
 //! have the same fingerprint in all operator versions. The fingerprint therefore covers only what
-//! the user wrote, without defaults. A field that a later version adds is not covered until
-//! somebody uses the field.
+//! the user wrote, without defaults. A field that a later version adds affects the fingerprint only
+//! once a user sets that field.
 
 use std::collections::BTreeMap;
 

@@ -82,13 +82,15 @@ pub const HIBERNATED: &str = "Hibernated";
 const MAX_MESSAGE_CHARS: usize = 2_000;
 /// If the operator has been waiting for something for this long, the cluster becomes `Degraded`.
 pub const LONG_WAIT_SECONDS: i64 = 300;
-/// The limit that is used instead of [`LONG_WAIT_SECONDS`] if Kubernetes reports why it cannot
-/// create a pod. Such a problem rarely resolves itself, but a missing service account or volume may
-/// still be created a moment later.
+/// How long a wait may last before the cluster becomes `Degraded`, if Kubernetes reports why it
+/// cannot create a pod. The limit is shorter than [`LONG_WAIT_SECONDS`], because such a problem
+/// rarely resolves itself. But a missing service account or volume may still be created a moment
+/// later.
 const REFUSED_WAIT_SECONDS: i64 = 30;
-/// The limit that is used instead of [`LONG_WAIT_SECONDS`] in two cases: Kubernetes reports why an
-/// existing pod does not start, or it reports that the pod's node is lost. The limit leaves time
-/// for a volume to be detached from the node on which the pod ran before.
+/// How long a wait may last before the cluster becomes `Degraded`, if Kubernetes reports why an
+/// existing pod does not start, or reports that the pod's node is lost. The limit is shorter than
+/// [`LONG_WAIT_SECONDS`], but leaves time for a volume to be detached from the node on which the
+/// pod ran before.
 const NOT_STARTED_WAIT_SECONDS: i64 = 60;
 /// How long a member of a dledger group must be missing before the status warns that the group
 /// cannot lose another member. The delay avoids a false warning at the end of a planned restart,
@@ -259,7 +261,7 @@ pub fn status(
     condition_updates.extend(readiness_verdict.stalled_or_reconciling);
     condition_updates.extend(security_warning(cluster, restored_at.as_ref(), now));
 
-    // Compute the totals.
+    // Assemble the status, including the totals of the brokers.
     let generation = cluster.generation;
     let count_brokers = |predicate: fn(&&BrokerStatus) -> bool| {
         count(all_broker_rows.iter().filter(predicate).count())
@@ -396,21 +398,21 @@ fn scaled_groups(cluster: &ValidatedClusterSpec) -> Option<i32> {
 
     // The pool's groups have consecutive numbers, so stop at the first gap. Surplus groups, which
     // the spec no longer has, belong to the pool until they are removed.
-    let pool_groups = broker
-        .groups
-        .range(desired.start..)
-        .zip(desired.start..)
-        .map_while(|((group, pool), expected)| {
-            let is_surplus =
-                pool.first_group == desired.start && !broker.desired_groups.contains(group);
-            let is_in_pool = desired.contains(group) || is_surplus;
-            (*group == expected && is_in_pool).then_some(group)
-        });
+    let mut group_count = 0;
+    for ((group, pool), expected) in broker.groups.range(desired.start..).zip(desired.start..) {
+        let is_surplus =
+            pool.first_group == desired.start && !broker.desired_groups.contains(group);
+        let is_in_pool = desired.contains(group) || is_surplus;
+        if *group != expected || !is_in_pool {
+            break;
+        }
 
-    let last_opened = pool_groups
-        .filter(|group| broker.closed.get(group) != Some(&BrokerGroupCloseReason::New))
-        .last();
-    Some(last_opened.map_or(0, |group| group + 1 - desired.start))
+        let has_been_opened = broker.closed.get(group) != Some(&BrokerGroupCloseReason::New);
+        if has_been_opened {
+            group_count = group + 1 - desired.start;
+        }
+    }
+    Some(group_count)
 }
 
 /// Builds the condition `Progressing`, which describes the most important thing that the operator
@@ -967,7 +969,7 @@ fn wait_rows(
         .collect();
     bounds::truncate_pod_waits(&mut rows, observed);
 
-    // There is no next step if the cluster is paused or the change was refused.
+    // There is no next step if the cluster is paused, or if a refused change has put it on hold.
     let has_next_step = !plan.cluster.paused && !plan.is_on_hold;
     if has_next_step
         && let Some(message) = plan.waiting.message()

@@ -64,21 +64,21 @@ pub enum MessagesAtRisk {
     All,
 }
 
-/// What a broker group can still do after the loss of a node or zone, once any elections have
+/// The predicted state of a broker group after the loss of a node or zone, once any elections have
 /// finished.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct BrokerGroupPrediction {
     /// The name of the broker group (`brokerName`).
     pub name: String,
-    /// The group answers sends with `SEND_OK`.
+    /// Whether the group answers sends with `SEND_OK`.
     pub takes_sends: bool,
-    /// Consumers can read the group's messages.
+    /// Whether consumers can read the group's messages.
     pub is_readable: bool,
     pub at_risk: MessagesAtRisk,
 }
 
-/// What a cluster can still do after the loss of a node or zone.
+/// The predicted state of a cluster after the loss of a node or zone.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct LossPrediction {
@@ -159,7 +159,7 @@ pub fn placements(status: &RocketClusterStatus) -> impl Iterator<Item = (&String
         .chain(brokers)
 }
 
-/// What the cluster can do after it has lost all pods in `lost` at once.
+/// Predicts the state of the cluster after it has lost all pods in `lost` at once.
 pub fn predict(
     cluster: &ValidatedClusterSpec,
     status: &RocketClusterStatus,
@@ -201,7 +201,7 @@ fn predict_group(
     let first_broker = brokers.first()?;
     let group = names::group_of(&first_broker.pod)?;
 
-    // A broker that is not ready now counts neither as lost nor as a survivor.
+    // Split the ready brokers into lost brokers and survivors. The other brokers are left out.
     let (lost_brokers, survivors): (Vec<_>, Vec<_>) = brokers
         .iter()
         .filter(|broker| broker.ready)
@@ -238,7 +238,7 @@ struct GroupLoss<'a> {
     survivors: Vec<&'a BrokerStatus>,
 }
 
-/// What a broker group can still do after a loss.
+/// The service that a broker group still provides after a loss.
 struct RemainingService {
     takes_sends: bool,
     is_readable: bool,

@@ -51,7 +51,7 @@ const TOOLS_GROUP: &str = "TOOLS_CONSUMER";
 /// Topics, consumer groups or users of a broker, by name.
 pub type BrokerMetadataTable = BTreeMap<String, BrokerMetadataEntry>;
 
-/// What a Kubernetes object declares: a topic, a consumer group or a user.
+/// The kind of metadata that a Kubernetes object declares: a topic, a consumer group or a user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum MetadataResourceKind {
     Topic,
@@ -471,7 +471,8 @@ pub struct BrokerGroupMetadata {
     /// The number of queues in use, for each topic that [`shrinking`] returns. A queue counts as in
     /// use if it has messages, or if a queue with a higher id has messages.
     pub queues_in_use: BTreeMap<String, i32>,
-    /// The group is being removed, so nothing new is created on it.
+    /// Whether the group is being removed. Such a group gets no new entries, except for users and
+    /// for the ordered topics that belong on it.
     pub is_leaving: bool,
     /// Whether the information about this group comes from a cluster status that does not reflect
     /// the cluster's current spec yet. If so, broker groups may be about to be added or removed.
@@ -547,7 +548,7 @@ pub fn plan(
     brokers: &[BrokerGroupMetadata],
     noted_names: &BTreeSet<String>,
 ) -> MetadataReconcilePlan {
-    // Several objects may declare the same name. Only one of them, the owner, counts.
+    // Several objects may declare the same name. Only one of them, the owner, takes effect.
     let mut owners = owners(declarations);
 
     // Ignore a user object that has never had an account and cannot get one now. If the brokers
@@ -663,9 +664,9 @@ fn may_create_entry(
 ) -> bool {
     let name = &declaration.name;
 
-    // A broker group that is being removed gets no new entries, with two exceptions. The first is
-    // an ordered topic that is placed on this group. The second is a user, because consumers must
-    // be able to read from the group until the group is gone.
+    // A broker group that is being removed gets a new entry only for a user, or for an ordered
+    // topic that is placed on this group. It needs the users because consumers must be able to read
+    // from the group until the group is gone.
     let is_needed_while_leaving =
         kind == MetadataResourceKind::User || broker.placed_topics.contains(name);
     if broker.is_leaving && !is_needed_while_leaving {

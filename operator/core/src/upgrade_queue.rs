@@ -83,8 +83,8 @@ fn reason(cluster: &RocketCluster) -> Option<&str> {
 }
 
 /// Returns the reason why the cluster's own policy or state keeps the update from beginning now, or
-/// `None` if the update may begin. The possible reasons are a manual policy, a cluster that is not
-/// settled, and maintenance windows that are all closed.
+/// `None` if the update may begin. The update waits if the policy is manual, if the cluster is not
+/// settled, or if all maintenance windows are closed.
 ///
 /// `is_settled` says whether the cluster is ready and not being changed.
 pub fn policy_blocker(

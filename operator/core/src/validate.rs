@@ -111,7 +111,7 @@ pub struct ValidatedClusterSpec {
     pub rollout: RolloutFindings,
 }
 
-/// What the plan has found out about the change that is being rolled out to the pods.
+/// The plan's findings about the change that is being rolled out to the pods.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RolloutFindings {
     /// A description of what the pending check of a new image is waiting for. `None` if no image
@@ -216,7 +216,7 @@ pub struct ValidatedBrokerSpec {
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct ValidatedConsoleSpec {
-    /// The console's pages may change the cluster.
+    /// Whether users may change the cluster through the console.
     pub allow_changes: bool,
     /// Whether the console requires a sign-in with the name and password of a broker user.
     pub sign_in: bool,
@@ -1044,8 +1044,8 @@ pub const AUTHENTICATION_KEYS: [&str; 6] = [
 /// The keys of broker.conf and namesrv.conf that `spec.security.tls` sets.
 pub const TLS_KEYS: [&str; 2] = ["tlsConfigFile", "useTLS"];
 
-/// Checks `spec.security`. `config` may contain the keys for access control or TLS only if
-/// `spec.security` does not configure that feature.
+/// Checks `spec.security`. If it configures access control or TLS, `config` must not contain the
+/// keys for that feature.
 fn check_security(
     name: &str,
     spec: &RocketClusterSpec,

@@ -292,9 +292,9 @@ impl ClusterAdmin for RemotingClusterAdmin {
         to: &str,
         tables: &PlannedMetadataCopy,
     ) -> Result<(), AdminRequestError> {
-        // If the cluster has users (our client then signs its requests), copy the users first. The
-        // target broker accepts messages as soon as it has the topics, so it must be able to
-        // authenticate the producers by then.
+        // If the cluster has users, copy them first. The target broker accepts messages as soon as
+        // it has the topics, and must be able to authenticate the producers by then. Our client
+        // signs its requests only in a cluster with users.
         if self.admin.client().signs() {
             self.admin.copy_missing_users(from, to).await?;
         }
@@ -396,7 +396,7 @@ impl ClusterAdmin for RemotingClusterAdmin {
     }
 }
 
-/// Whether the broker accepts sends.
+/// Whether the broker's role allows it to accept messages from producers.
 pub fn is_master(replication: &ReplicationStatus) -> bool {
     match replication {
         ReplicationStatus::Master { .. } => true,
@@ -618,7 +618,7 @@ fn is_on(config: &BTreeMap<String, String>, key: &str) -> bool {
 }
 
 /// Whether the config `values` come from the broker `target`, and not from another pod that now has
-/// the same address. If `values` has no `advertisedHost`, it is assumed to come from `target`.
+/// the same address. A config without `advertisedHost` is assumed to come from `target`.
 fn is_expected_broker(values: &BTreeMap<String, String>, target: &BrokerToInspect) -> bool {
     let host = values.get("advertisedHost");
     host.is_none_or(|host| host.is_empty() || *host == target.advertised_host)

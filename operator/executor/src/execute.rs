@@ -23,7 +23,7 @@ pub struct ClusterEvent {
     pub note: String,
 }
 
-/// What executing a plan has achieved, and what failed. The next reconcile retries the failures.
+/// The successes and failures of executing a plan. The next reconcile retries the failures.
 #[derive(Debug, Default)]
 pub struct PlanExecutionReport {
     pub events: Vec<ClusterEvent>,

@@ -75,7 +75,7 @@ pub trait MetadataAdmin: Send + Sync + 'static {
     ) -> Result<(), AdminRequestError>;
 
     /// Deletes from the name servers the routes of a topic or consumer group. Call this after all
-    /// brokers of `cluster` have deleted it. `name_servers` is a list such as
+    /// brokers of `cluster` have deleted the topic or group. `name_servers` is a list such as
     /// `host:port;host2:port`.
     async fn delete_routes(
         &self,
@@ -469,7 +469,7 @@ impl MetadataAdmin for RemotingMetadataAdmin {
             AdminError::Refused { code, remark, .. } => MetadataChangeFailure {
                 refused: match code {
                     response_code::INVALID_PARAMETER | response_code::SYSTEM_ERROR => true,
-                    // Brokers use this code to reject an invalid user or permission.
+                    // Brokers use `NO_PERMISSION` to reject an invalid user or permission.
                     response_code::NO_PERMISSION => {
                         changes.iter().any(|c| c.after.as_user().is_some())
                     }

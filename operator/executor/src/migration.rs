@@ -8,9 +8,9 @@ use protocol::body::ConsumerOffsetSerializeWrapper;
 use protocol::constants::MASTER_ID;
 use protocol::{RemotingCommand, json, request_code};
 
-/// How many times a slave's metadata is compared with a snapshot of its master's metadata before
-/// the slave is reported as incomplete. A slave needs time to catch up: it copies offsets every
-/// second, and topics every three seconds.
+/// The maximum number of attempts to verify that a slave has copied a snapshot of its master's
+/// metadata. If all attempts fail, the slave is reported as incomplete. A slave needs time to catch
+/// up: it copies offsets every second, and topics every three seconds.
 const COMPARISONS: u32 = 8;
 const COMPARISON_PAUSE: Duration = Duration::from_millis(500);
 
@@ -63,6 +63,8 @@ pub(crate) async fn inspect(
         if runtime.rocket_cluster_version.is_some() {
             continue;
         }
+
+        // This is the old master. It must belong to the cluster that the spec names.
         if let Some(other_cluster) = config
             .get("brokerClusterName")
             .filter(|other_cluster| *other_cluster != cluster_name)
@@ -95,11 +97,7 @@ pub(crate) async fn inspect(
             && old_master.is_closed()
             && !old_master.is_retired()
         {
-            old_master.metadata = Some(match missing_metadata(admin, address, successor).await {
-                Ok(None) => Ok(()),
-                Ok(Some(item)) => Err(format!("has not copied {item}")),
-                Err(error) => Err(format!("cannot be compared with the old master: {error}")),
-            });
+            old_master.metadata = Some(check_metadata_copied(admin, address, successor).await);
         }
         return Ok(old_master);
     }
@@ -107,6 +105,20 @@ pub(crate) async fn inspect(
     Err(format!(
         "the old name servers list no running Apache RocketMQ master for {broker_name}: start it, or check spec.broker.names"
     ))
+}
+
+/// Checks that the broker `successor` has copied the topics and consumer offsets of the old master
+/// `source`. The error text completes a sentence whose subject is the successor.
+async fn check_metadata_copied(
+    admin: &AdminClient,
+    source: &str,
+    successor: &str,
+) -> Result<(), String> {
+    match missing_metadata(admin, source, successor).await {
+        Ok(None) => Ok(()),
+        Ok(Some(item)) => Err(format!("has not copied {item}")),
+        Err(error) => Err(format!("cannot be compared with the old master: {error}")),
+    }
 }
 
 /// Reads all consumer offsets of a broker.

@@ -121,27 +121,31 @@ fn add_running_servers(
     }
 }
 
-/// During a rolling restart, the plan needs to know whether certain masters accept messages. Sends
-/// a test message through each of these masters, and adds the outcome to that master's report.
+/// Sends a test message through each master that the plan needs to check during a rolling restart,
+/// and records in the master's report whether the message got through.
 async fn send_test_messages(
     servers: &dyn ClusterAdmin,
     cluster: &ValidatedClusterSpec,
     observed: &mut ObservedCluster,
 ) {
-    // Only a broker that reports being the master can accept the test message.
-    let brokers_to_check = required_send_checks(cluster, observed).into_iter();
-    let checks = Vec::from_iter(brokers_to_check.filter_map(|(group, pod)| {
-        if !is_master(&pod.server.as_ref()?.replication) {
-            return None;
+    let mut checks = Vec::new();
+    for (group, pod) in required_send_checks(cluster, observed) {
+        let (Some(server), Some(ip)) = (&pod.server, &pod.ip) else {
+            continue;
+        };
+        // Only a broker that reports being the master can accept the test message.
+        if !is_master(&server.replication) {
+            continue;
         }
-        let address = host_port(pod.ip.as_ref()?, pod.port.unwrap_or(BROKER_PORT));
+
+        let address = host_port(ip, pod.port.unwrap_or(BROKER_PORT));
         let pod_name = pod.name.clone();
         let broker_name = cluster.broker.name(group);
-        Some(async move {
+        checks.push(async move {
             let result = servers.check_send(&address, &broker_name).await;
             (pod_name, result.map_err(|error| error.to_string()))
-        })
-    }));
+        });
+    }
 
     let mut results_by_pod: BTreeMap<_, _> = stream::iter(checks)
         .buffer_unordered(IN_FLIGHT)
@@ -192,9 +196,8 @@ pub fn with_existing_brokers(
 ) -> ValidatedClusterSpec {
     let mut full_cluster = cluster.clone();
 
-    // The controller, which elects the masters, has one member in each name server. If it is
-    // recorded with more members than the spec has name servers, the extra name servers still
-    // exist.
+    // The controller, which elects the masters, has one member in each name server. If the operator
+    // has recorded more members than the spec has name servers, the extra name servers still exist.
     if let Some(controllers) = recorded_controllers(&cluster.name, observed) {
         full_cluster.name_server.replicas = full_cluster.name_server.replicas.max(controllers);
     }

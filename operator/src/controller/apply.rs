@@ -47,8 +47,8 @@ pub(super) async fn apply(
     let desired_policies = &objects.network_policies;
     let live_policies = &snapshot.network_policies;
     let policy_refusals = if snapshot.stateful_sets.is_empty() {
-        // A cluster without StatefulSets is new. For a new cluster, the NetworkPolicies are
-        // required, because the first pods must not start unprotected.
+        // A cluster without StatefulSets is new. Its NetworkPolicies are required, because the
+        // first pods must not start unprotected.
         apply_all(context, cluster, desired_policies, live_policies).await?;
         Vec::new()
     } else {
@@ -191,9 +191,9 @@ fn lacks_security(cluster: &RocketCluster, observed: &ObservedCluster, listener:
     })
 }
 
-/// Whether `pod` does not meet the cluster-wide TLS settings in `required` yet. A pod without TLS
-/// never meets them. If the settings are enforcing, the pod must also enforce TLS, and must demand
-/// client certificates if the settings do.
+/// Returns true if `pod` falls short of the cluster-wide TLS settings in `required`. That is the
+/// case if the pod has no TLS. With enforcing settings, it is also the case if the pod does not
+/// enforce TLS, or does not demand the client certificates that the settings require.
 fn lacks_cluster_tls(pod: &ObservedPod, required: &TlsSpec) -> bool {
     let Some(pod_tls) = &pod.tls else {
         return true;

@@ -46,10 +46,11 @@ pub struct ReconcileContext {
     pub metrics: Arc<OperatorMetrics>,
     /// The namespaces whose RocketClusters are reconciled. An empty list means all of them.
     pub(crate) namespaces: Vec<String>,
-    /// The upgrade queue. It holds the most recent list of all clusters, and the time at which that
-    /// list was read. The reconcile of a cluster takes this lock before it checks whether it is the
-    /// cluster's turn to be updated. The reconcile holds the lock until the cluster's status
-    /// announces the update.
+    /// The most recent list of all clusters, which forms the upgrade queue, and the time at which
+    /// the list was read.
+    ///
+    /// A reconcile takes this lock before it checks whether its cluster is next in the queue, and
+    /// holds the lock until the cluster's status announces the update.
     pub(crate) fleet: tokio::sync::Mutex<Option<(Instant, Arc<[UpgradeQueueEntry]>)>>,
     /// How long the list in [`Self::fleet`] is reused for clusters that are waiting for their turn
     /// to be updated.

@@ -24,12 +24,12 @@ use super::RESYNC_INTERVAL;
 use super::snapshot::ClusterSnapshot;
 
 /// How often each slave is asked whether it has been elected. The interval is short, so that the
-/// former master's Service points to the new master before clients reconnect. There is little time
-/// for that: a client whose send has timed out reconnects after 3 s, and an election after a silent
-/// failure already takes more than 2 s.
+/// former master's Service points to the new master before clients reconnect. A client reconnects
+/// after its send request times out at 3 s, and an election after a silent failure already takes
+/// more than 2 s of that time.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A watch ends after this time unless a reconcile replaces it first. The limit matters when the
-/// cluster was deleted or is invalid, because no reconcile replaces the watch then.
+/// The maximum lifetime of an election watch. Normally the next reconcile replaces the watch
+/// sooner, but no reconcile does so if the cluster was deleted or is invalid.
 const MAX_WATCH_TIME: Duration = RESYNC_INTERVAL.saturating_mul(2);
 
 /// The watch tasks, by the namespace and name of their cluster.

@@ -33,16 +33,10 @@ pub(super) fn observe(pod: &Pod) -> ObservedImageCheck {
 
     // `terminations` has one entry for each of the operator's containers. An entry is `None` until
     // its container has terminated.
-    let terminations = Vec::from_iter(
-        statuses
-            .filter(|container| container.name.starts_with(IMAGE_CHECK))
-            .map(|container| {
-                container
-                    .state
-                    .as_ref()
-                    .and_then(|state| state.terminated.as_ref())
-            }),
-    );
+    let terminations: Vec<_> = statuses
+        .filter(|container| container.name.starts_with(IMAGE_CHECK))
+        .map(|container| container.state.as_ref()?.terminated.as_ref())
+        .collect();
 
     let failed_termination = terminations
         .iter()
@@ -75,8 +69,8 @@ pub(super) fn observe(pod: &Pod) -> ObservedImageCheck {
     }
 }
 
-/// An *image check* is a pod that tests an image or settings before they are rolled out to the
-/// servers. This function creates the image checks that the plan lists, and deletes all others.
+/// Creates the image checks that the plan lists, and deletes all others. An *image check* is a pod
+/// that tests an image or settings before they are rolled out to the servers.
 ///
 /// If Kubernetes permanently refuses to create a pod, stops and returns that refusal. Returns
 /// `None` if no pod was refused.
@@ -100,7 +94,7 @@ pub(super) async fn reconcile(
         // A conflict means that the pod exists already.
         let creation_result = match api.create(&PostParams::default(), pod).await {
             Err(error) if is_conflict(&error) => Ok(()),
-            creation_result => creation_result.map(drop),
+            other => other.map(drop),
         };
         match creation_result.during(|| "create it".to_owned()) {
             Err(error) if error.is_permanent() => {
@@ -113,7 +107,7 @@ pub(super) async fn reconcile(
                 };
                 return Ok(Some(build_refusal(pod, &error.to_string())));
             }
-            creation_result => creation_result?,
+            other => other?,
         }
     }
     Ok(None)

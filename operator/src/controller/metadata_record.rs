@@ -1,4 +1,4 @@
-//! What the operator records about the topics, consumer groups and users of a cluster.
+//! The operator's record of the topics, consumer groups and users of a cluster.
 //!
 //! The record is one ConfigMap. A reconcile pass writes the ConfigMap only if the content has
 //! changed. Unlike an object's status, a ConfigMap survives a backup and restore of the Kubernetes
@@ -27,14 +27,15 @@ use crate::controller::api;
 use crate::controller::context::{FIELD_MANAGER, ReconcileContext};
 use crate::error::{Error, KubeResultExt};
 
-/// The ConfigMap key that holds the UID of the RocketCluster to which the recorded notes belong.
+/// The ConfigMap key for the UID of the RocketCluster that the record's deletion notes belong to.
 const CLUSTER_UID: &str = "clusterUid";
 /// The ConfigMap key that records the broker groups on which each ordered topic is placed. Each
 /// line has a set of broker groups, followed by the topics that are placed on this set:
 /// `broker-0,broker-1 topic topic`.
 pub(super) const PLACEMENTS: &str = "orderedTopics";
-/// The two ConfigMap keys for each kind of resource: first the key for its notes, then the key for
-/// its claims. Each note is a line with just a name. Each claim is a line `name namespace queues`.
+/// The two ConfigMap keys for each kind of resource: first the key for its deletion notes, then the
+/// key for the tenants' claims on names. Each note is a line with just a name. Each claim is a line
+/// `name namespace queues`.
 const KEYS: [(MetadataResourceKind, &str, &str); 3] = [
     (MetadataResourceKind::Topic, "topics", "tenantTopics"),
     (
@@ -45,7 +46,8 @@ const KEYS: [(MetadataResourceKind, &str, &str); 3] = [
     (MetadataResourceKind::User, "users", "tenantUsers"),
 ];
 
-/// What the operator has recorded about one kind of resource: topics, consumer groups or users.
+/// The part of the metadata record that covers one kind of resource: topics, consumer groups or
+/// users.
 #[derive(Default)]
 pub(super) struct RecordedNames {
     /// The names of the topics, consumer groups or users that have a deletion note. When the
@@ -59,9 +61,9 @@ pub(super) struct RecordedNames {
 }
 
 impl RecordedNames {
-    /// Removes and returns the notes and placements of the names in `scope`, or of all names if
-    /// `scope` is `None`. All claims are taken regardless of `scope`, because checking a tenant's
-    /// quota needs all of them.
+    /// Removes and returns the deletion notes and the placements of the names in `scope`, or of all
+    /// names if `scope` is `None`. Also removes and returns all tenant claims, regardless of
+    /// `scope`, because checking a tenant's quota needs all of them.
     pub(super) fn take(&mut self, scope: Option<&BTreeSet<String>>) -> Self {
         let Some(scope) = scope else {
             return std::mem::take(self);
@@ -212,11 +214,11 @@ impl MetadataRecord {
     }
 
     /// Makes one volume claim of each broker group an owner of the record's ConfigMap. If the
-    /// cluster is deleted, the ConfigMap then lives as long as those claims do. So the recorded
-    /// topic placements are kept as long as the messages.
+    /// cluster is deleted, the ConfigMap then lives as long as those volume claims do. So the
+    /// recorded topic placements are kept as long as the messages.
     ///
-    /// Once the ConfigMap has such owners, the volume claims are listed again only in a full pass,
-    /// to detect claims that were replaced.
+    /// Once the ConfigMap has such owners, the volume claims are listed again only in a full pass
+    /// (one that examines all objects), to detect volume claims that were replaced.
     pub(super) async fn make_volumes_owners(
         &mut self,
         context: &ReconcileContext,

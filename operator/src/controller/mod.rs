@@ -183,9 +183,9 @@ async fn controller(
             match result {
                 // The error policy has already logged errors of reconciles.
                 Ok(_) | Err(ControllerError::ReconcilerFailed(..)) => {}
-                // The cluster no longer exists, so drop its metrics. Kubernetes deletes a cluster's
-                // objects after the cluster itself, and each of those deletions still triggers a
-                // reconcile.
+                // The cluster no longer exists, so drop its metrics. This arm is reached because
+                // Kubernetes deletes a cluster's objects after the cluster itself, and each of
+                // those deletions triggers a reconcile.
                 Err(ControllerError::ObjectNotFound(cluster_ref)) => {
                     metrics.remove_cluster(
                         cluster_ref.namespace.as_deref().unwrap_or_default(),
@@ -310,9 +310,9 @@ async fn reconcile_cluster(
         }
     };
 
-    // A new version of the operator may bring an update for the cluster. Clusters take turns to get
-    // such an update, in the *upgrade queue*. The plan above leaves the update out. So if it is
-    // this cluster's turn, plan again with the update.
+    // A new operator version may bring an update for the cluster. Clusters apply such updates one
+    // after another, in the order of the *upgrade queue*. The plan above leaves the update out, so
+    // plan again with the update if it is this cluster's turn.
     if let Some(update) = plan.queued_update.clone() {
         match upgrade_queue::try_start(context, cluster, &plan, update).await {
             Ok(upgrade_queue::UpdateDecision::ApplyNow) => {
@@ -333,8 +333,8 @@ async fn reconcile_cluster(
         .elections
         .replace_watch(&context.client, &plan, &snapshot);
 
-    // A cluster is *on hold* if it cannot be turned into the cluster that the spec asks for. If the
-    // cluster is on hold or paused, the plan is not executed, and only the status is written.
+    // Execute the plan, unless the cluster is paused or *on hold*, which means that it cannot be
+    // changed to match its spec. The status is written in either case.
     if !plan.cluster.paused && !plan.is_on_hold {
         match execute(context, cluster, &plan, &snapshot).await {
             Ok(report) => merge_report(&mut plan, report),
@@ -560,7 +560,8 @@ async fn execute(
             .await;
     }
 
-    // Restart pods, and only then delete the objects that are no longer needed.
+    // Restart pods and update the image checks. Only then delete the objects that are no longer
+    // needed.
     restart_pods(context, cluster, plan, &changed_stateful_sets, &mut report).await?;
     let image_refusal = image_checks::reconcile(context, plan, observed).await?;
     report.refusals.extend(image_refusal);
@@ -675,8 +676,9 @@ fn requeue_interval(
     }
 }
 
-/// Whether a change of the cluster has stalled. That is the case if one of the waits in `status`
-/// began long ago, or if a scale-in has made no progress for a long time.
+/// Whether a change of the cluster has stalled. That is the case if `status` shows that the cluster
+/// has been waiting for something for a long time, or if a scale-in has made no progress for a long
+/// time.
 fn has_stalled(status: &operator_core::api::RocketClusterStatus) -> bool {
     let now = status::now().0.as_second();
     let wait_starts = status.waiting.iter().map(|wait| &wait.since);

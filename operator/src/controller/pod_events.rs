@@ -63,8 +63,8 @@ pub(super) async fn latest_warnings(
     let pods = desired_pods(&with_existing_brokers(validated, observed));
 
     // `status.waiting` lists what the cluster waits for, and since when. Query the events of each
-    // pod for which the cluster has waited at least `QUERY_AFTER_SECONDS`. `warning_sources`
-    // returns `None` if events cannot explain a pod's state, so such a pod is skipped.
+    // pod for which the cluster has waited at least `QUERY_AFTER_SECONDS`. Skip a pod if events
+    // cannot explain its state.
     let queries: Vec<PodQuery> = cluster
         .status
         .iter()
@@ -72,12 +72,7 @@ pub(super) async fn latest_warnings(
         .filter(|wait| now_seconds - wait.since.0.as_second() >= QUERY_AFTER_SECONDS)
         .filter_map(|wait| {
             let desired = pods.iter().find(|desired| desired.pod == wait.r#for)?;
-            Some(PodQuery {
-                pod: desired.pod.clone(),
-                node: observed.pod(&desired.pod).and_then(|pod| pod.node.clone()),
-                sources: warning_sources(desired, observed)?,
-                waiting_since: wait.since.0.as_second(),
-            })
+            pod_query(desired, observed, wait.since.0.as_second())
         })
         .take(MAX_QUERIED_PODS)
         .collect();
@@ -88,6 +83,21 @@ pub(super) async fn latest_warnings(
         .into_iter()
         .flatten()
         .collect()
+}
+
+/// Builds the query for a pod that the cluster has been waiting for since `waiting_since`, in
+/// seconds since the Unix epoch. Returns `None` if events cannot explain the pod's state.
+fn pod_query(
+    desired: &DesiredPod,
+    observed: &ObservedCluster,
+    waiting_since: i64,
+) -> Option<PodQuery> {
+    Some(PodQuery {
+        pod: desired.pod.clone(),
+        node: observed.pod(&desired.pod).and_then(|pod| pod.node.clone()),
+        sources: warning_sources(desired, observed)?,
+        waiting_since,
+    })
 }
 
 /// Returns the objects whose warnings may explain the state of a pod, or `None` if events cannot

@@ -148,8 +148,9 @@ pub(super) async fn cluster_admin(
         validated,
         api: Api::namespaced(context.client.clone(), namespace),
 
-        // The Secrets must outlive the cluster if any broker's volume does. A volume does so if the
-        // spec says so, or if it was retained when its group was removed (*left behind*).
+        // The Secrets must outlive the cluster if any broker's volume does. A volume outlives the
+        // cluster if the spec retains volumes, or if the volume was *left behind* when its broker
+        // group was removed.
         keeps_volumes: validated.broker.storage.when_deleted == VolumeRetentionPolicy::Retain
             || observed.claims.values().any(ObservedClaim::is_left_behind),
         has_changed_certificate: AtomicBool::new(false),
@@ -399,8 +400,8 @@ impl SecretReconciler<'_> {
         Ok(Some(data))
     }
 
-    /// Returns the content of the TLS Secret `name`. If it is the operator's own Secret, it is
-    /// created or renewed as needed. Any other Secret is only read and checked.
+    /// Returns the content of the TLS Secret `name`. The operator's own Secret is created or
+    /// renewed as needed. Any other Secret is only read and checked.
     async fn certificate(&self, name: &str) -> Result<Option<SecretData>, Error> {
         if name == names::tls_secret(&self.validated.name) {
             return self.reconcile_server_certificate(name).await;

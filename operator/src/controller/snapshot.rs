@@ -1,5 +1,5 @@
-//! Reads everything that decisions need: the cluster's objects in Kubernetes, and the reports of
-//! the processes in its pods.
+//! Reads the input of the operator's decisions: the cluster's objects in Kubernetes, and the
+//! reports of the processes in its pods.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -62,8 +62,8 @@ pub(crate) struct ClusterSnapshot {
 /// The Kubernetes objects of one kind that belong to this RocketCluster, by name.
 pub(super) type OwnedKubeObjects = BTreeMap<String, ObjectMeta>;
 
-/// A pod may stay unscheduled for this long before it is reported as failing, because a new node
-/// may still appear.
+/// How long a pod may stay unscheduled before it is reported as failing. The delay gives a new node
+/// time to appear.
 const UNSCHEDULABLE_AFTER_SECONDS: i64 = 30;
 
 /// How long a kubelet is given to expand a mounted file system. The kubelet checks each pod about
@@ -560,8 +560,8 @@ fn condition<'a>(pod: &'a Pod, kind: &str) -> Option<&'a k8s_openapi::api::core:
         .find(|c| c.type_ == kind)
 }
 
-/// The waiting reasons which mean that a container will start by itself. A container that waits for
-/// any other reason needs intervention.
+/// The reasons in a container's `waiting` state that mean that the container will start by itself.
+/// A container that waits for any other reason needs intervention.
 const STARTING_REASONS: [&str; 2] = ["ContainerCreating", "PodInitializing"];
 
 /// Returns why a pod is failing, or `None` if it is running, starting or stopping normally.

@@ -47,9 +47,9 @@ pub(super) async fn try_start(
         return Ok(UpdateDecision::Wait(update));
     }
 
-    // If an earlier reconcile has started an update, continue it. This applies even if the
-    // operator's version has changed since, because the newer version may repair a failing update.
-    // With the manual policy, however, the target version must still be the same.
+    // If an earlier reconcile has started an update, continue it. Continue even if the operator's
+    // version has changed since, because the newer version may repair a failing update. With the
+    // manual policy, continue only if the target version is still the same.
     let is_manual = cluster.spec.updates.policy == UpdatePolicy::Manual;
     let may_continue = !is_manual || status::is_updating_to(cluster.status.as_ref(), &update.to);
     if is_updating(cluster) && may_continue {

@@ -45,7 +45,7 @@ pub(super) const FILE_SYSTEM_RESIZE_PENDING: &str = "FileSystemResizePending";
 /// label keys, separated by commas.
 const ANNOTATION_LABELS: &str = "rocketcluster.io/labels";
 
-/// What the expansion of volumes still waits for, and which sizes were rejected.
+/// The progress of volume expansion: what it still waits for, and which sizes were rejected.
 #[derive(Default)]
 pub(super) struct VolumeExpansionProgress {
     pub(super) waiting: Option<String>,
@@ -460,8 +460,8 @@ pub(super) async fn replace_lost(
             continue;
         }
 
-        // Giving the broker an empty volume is safe only if another broker is a running master, and
-        // so has the data.
+        // An empty volume is safe only if the data exists elsewhere, so require that another broker
+        // of the group is a running master.
         let group = ObservedBrokerGroup::observe(&plan.cluster, observed, desired.group);
         let has_other_master = group.master.as_ref().is_some_and(|master| {
             let is_running = observed
@@ -541,8 +541,9 @@ pub(super) async fn rebuild(
         .await
         .during(|| format!("read {name}"))?;
 
-    // Use a dry run to check that the pod may be evicted, and that it has not been replaced by a
-    // new pod. The second check proves that the claim that was read above belongs to the old pod.
+    // Use a dry run to check that the pod may be evicted, and that no new pod has replaced it. If
+    // the pod is still the old one, the claim that was just read is the old pod's too, and is safe
+    // to delete.
     match apply::remove_pod(context, cluster, broker, PodRemovalMode::Dry).await? {
         PodRemovalOutcome::Done => {}
         PodRemovalOutcome::Replaced => return Ok(None),

@@ -27,9 +27,8 @@ const CHECK_INTERVAL_MS: u64 = 3_600_000;
 const ATTEMPTS: usize = 10;
 /// The name of the marker file that exists while a broker uses the store.
 const IN_USE_FILE: &str = "abort";
-/// How long a backup waits for a running dledger member to update its position on disk. That
-/// position says how far the member's log is synced and committed. The member updates the position
-/// once a second.
+/// How long a backup waits for a running dledger member to record on disk how far its log is synced
+/// and committed. The member records this position once a second.
 const POSITION_REFRESH_DELAY: Duration = Duration::from_millis(1_500);
 
 /// The store of a broker, which may be running.
@@ -40,8 +39,8 @@ pub struct BackupSourceStore {
     /// The newest backup, with its name.
     last_backup: Option<(String, BackupManifest)>,
     /// The name of the backup that this process last wrote, or found to be up to date. It is `None`
-    /// before the first backup. It is also `None` while the store lags behind the newest backup, or
-    /// contains a different log than that backup.
+    /// before the first backup, and while the store's log lags behind or differs from the log in
+    /// the newest backup.
     last_backup_by_this_process: Option<String>,
     /// The time at which this process last checked the repository for missing objects and uploaded
     /// them again.
@@ -53,17 +52,16 @@ pub struct BackupSourceStore {
 pub struct BackupCreateOutcome {
     /// Time of the newest backup.
     pub time_ms: i64,
-    /// The number of bytes that were uploaded. If nothing has changed since the last backup, no new
-    /// backup is made. This field then counts only objects that were missing from the repository
-    /// and were uploaded again.
+    /// The number of bytes that were uploaded. If the store has not changed since the last backup,
+    /// no new backup is made, and only objects that the repository had lost are uploaded.
     pub uploaded_bytes: u64,
     /// The saved part of the log.
     pub saved_phy_offsets: Range<u64>,
     /// The range of the log that retention deleted before it could be saved.
     pub expired_unsaved_phy_offsets: Option<Range<u64>>,
-    /// Set if the store's log is only a prefix of the log in the newest backup. The value is the
-    /// end of the store's log. This happens while the broker copies its log from another broker.
-    /// Nothing is saved until the store has caught up.
+    /// The end of the store's log, if that log is only a prefix of the log in the newest backup.
+    /// This happens while the broker copies its log from another broker. Nothing is saved until the
+    /// store has caught up.
     pub lagging_store_end_phy_offset: Option<u64>,
 }
 
@@ -95,7 +93,7 @@ impl BackupSourceStore {
         }
     }
 
-    /// Makes a backup. Uploads only what no earlier backup has.
+    /// Makes a backup. Data that an earlier backup already contains is not uploaded again.
     pub async fn back_up(
         &mut self,
         repository: &BackupRepository,
@@ -287,6 +285,7 @@ impl BackupSourceStore {
         )
         .await?;
 
+        // Decide which saved parts to reuse, and which ranges of the log to upload.
         let valid_parts = &last_manifest.log[..valid_part_count];
         let (reused_parts, ranges_to_upload) = plan_log_upload(valid_parts, &extent);
         new_manifest.log = reused_parts;
@@ -354,7 +353,7 @@ impl BackupSourceStore {
     }
 }
 
-/// Adds the store's small files to the manifest `next`. Uploads each file that has changed since
+/// Adds the store's metadata files to the manifest `next`. Uploads each file that has changed since
 /// the backup `last`, or whose object is in `missing_objects`. Returns the number of uploaded
 /// bytes.
 async fn upload_files(
@@ -436,9 +435,9 @@ async fn upload_rest_of_log(
     Ok(Some(uploaded_bytes))
 }
 
-/// A backup saves the commit log in *parts*, each of which is one object in the repository. This
-/// function uploads again the parts that `manifest` lists but the repository has lost.
-/// `missing_objects` has the names of the lost objects.
+/// Uploads again the log parts that `manifest` lists but the repository has lost. Each part is a
+/// range of the commit log that is stored as one object. `missing_objects` has the names of the
+/// lost objects.
 ///
 /// Returns the number of uploaded bytes, or `None` if the broker has meanwhile deleted a log file
 /// that is needed.
@@ -534,8 +533,8 @@ async fn compare_logs(
     blocking(move || check_continuity(&log, &extent, &last)).await
 }
 
-/// Whether the store's `log` is a proper prefix of the log in `last_backup`. That is the case if the
-/// store's log ends earlier, and its last bytes equal the saved bytes at the same position. An
+/// Whether the store's `log` is a proper prefix of the log in `last_backup`. That is the case if
+/// the store's log ends earlier, and its last bytes equal the saved bytes at the same position. An
 /// empty log that ends earlier also counts as a prefix.
 ///
 /// `extent` describes the durable range of the store's log.
@@ -680,8 +679,9 @@ fn check_continuity(
     Ok(BackupLogContinuity::Diverged)
 }
 
-/// Reads the store's small files, and then determines the range of the log that can be saved. The
-/// files are keyed by their path relative to the store's directory.
+/// Reads the store's metadata files (topics, groups, offsets, timers and users), and then
+/// determines the range of the log that can be saved. The files are keyed by their path relative to
+/// the store's directory.
 fn read_store_state(
     root: &Path,
     log: &ReadOnlyCommitLog,
@@ -702,16 +702,16 @@ fn read_store_state(
         files.insert(USERS_FILE.to_owned(), users);
     }
 
-    // The saved log must contain everything that the small files refer to. A dledger log is saved
-    // only up to the position that the member has recorded on disk, and a running member updates
-    // that position only once a second. So wait for the next update.
+    // The saved log must contain everything that the metadata files refer to. A dledger log is
+    // saved only up to the position that the member has recorded on disk, and a running member
+    // updates that position only once a second. So wait for the next update.
     if log.is_dledger() && root.join(IN_USE_FILE).exists() {
         std::thread::sleep(POSITION_REFRESH_DELAY);
     }
     Ok((files, log.extent()?))
 }
 
-/// Reads the small files in the store's state directories into `files`, keyed by their path
+/// Reads the metadata files in the store's state directories into `files`, keyed by their path
 /// relative to `root`.
 fn add_files(root: &Path, files: &mut BTreeMap<String, Vec<u8>>) -> Result<(), BackupError> {
     for directory in STATE_DIRS {
@@ -719,10 +719,9 @@ fn add_files(root: &Path, files: &mut BTreeMap<String, Vec<u8>>) -> Result<(), B
         for name in list_files_to_save(&directory_path)? {
             let path = directory_path.join(&name);
 
-            // The file `newest` holds the latest delivery progress of timer messages. That progress
-            // may count a message as delivered before the delivered message is on disk. The
-            // progress in the file `synced` does not. So if `synced` contains a progress, save that
-            // progress instead, under the name `newest`.
+            // Two files record how far timer messages have been delivered. `newest` may count a
+            // message as delivered before the delivered message is on disk, whereas `synced` never
+            // does. So if `synced` has a record, save its content under the name `newest`.
             let synced_progress = if name == "newest" {
                 let file = path.with_file_name("synced");
                 store::synced_timer_progress(&file).map_err(BackupError::io("read", &file))?

@@ -1,7 +1,7 @@
 use std::io;
 use std::path::PathBuf;
 
-/// Why a backup operation failed. Every message says what to do, or names the object or file.
+/// The error of a backup operation. Every message says what to do, or names the object or file.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     #[error(

@@ -4,8 +4,8 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-/// Directories of the store that are saved besides the log. Queues and index are rebuilt from the
-/// log.
+/// The directories of the store that are saved in addition to the log. The consume queues and the
+/// index are not saved, because a broker rebuilds them from the log.
 pub(crate) const STATE_DIRS: [&str; 2] = ["config", "timers"];
 pub(crate) const USERS_FILE: &str = "config/users.json";
 
@@ -26,8 +26,9 @@ pub(crate) enum InvalidManifest {
 #[serde(rename_all = "camelCase")]
 pub struct BackupManifest {
     pub version: u32,
-    /// When the backup began, in milliseconds since 1970. It is also in the manifest's name. The
-    /// files in `files` were read after this time, and the log was read after those files.
+    /// The start time of the backup, in milliseconds since 1970. This time is also part of the
+    /// manifest's name. The files in `files` were read after this time, and the log was read after
+    /// those files.
     pub time: i64,
     /// The time of the first backup after the last gap or truncation in the log, or 0 if the log
     /// has never had a gap or truncation. Backups from before this time have messages that the

@@ -108,7 +108,7 @@ impl BackupRepository {
         }
     }
 
-    /// The directories directly below this one, by their names.
+    /// Returns a repository for each direct subdirectory, keyed by the name of the subdirectory.
     pub async fn subdirectories(&self) -> Result<BTreeMap<String, Self>, BackupError> {
         let listing = self
             .store

@@ -8,10 +8,10 @@ use crate::manifest::{BackupCommitLogPart, BackupManifest, object_name, object_t
 /// The maximum size of a CommitLog part, in bytes. Each part is stored as one object in the backup.
 /// Two parts are held in memory at once.
 pub const MAX_PART: u64 = 64 << 20;
-/// To check that a store's log continues a backed-up log, this many bytes at the end of the
-/// backed-up log are compared with the store.
+/// The number of bytes at the end of a backed-up log that are compared with a store, to check that
+/// the store's log continues the backed-up log.
 const TAIL: u64 = 4096;
-/// Every message is assumed to be synced to disk within this time after it was stored. A backup
+/// The longest time that a stored message is assumed to need until it is synced to disk. A backup
 /// includes only synced messages, so it may lack messages that are younger than this.
 /// (`flushCommitLogThoroughInterval` is 10 s.)
 const SYNC_DELAY_MS: i64 = 60_000;
@@ -134,7 +134,7 @@ pub(crate) const RECORD_HEADER_BYTES: u64 = 88;
 /// after the bytes have been [`normalized`].
 pub(crate) const RAFT_HEAD_BYTES: u64 = 1 << 20;
 
-/// What is known about the backup of one broker of a group.
+/// Describes how recent one broker's backup is, for comparison with the other brokers of its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RestoreCandidateFreshness {
     /// The end of the saved log.
@@ -195,9 +195,9 @@ pub fn unused<'a>(
 /// Returns the new content of `older`, or `None` if that file should stay unchanged. The file stays
 /// unchanged if there are no rows to add, or if one of the files has no such table.
 ///
-/// The file also stays unchanged if both files begin with a checksum. A broker that writes a
-/// checksum also keeps the table in its log. If the file were changed, that broker would load the
-/// table from the file instead of the log.
+/// The file also stays unchanged if both files begin with a checksum. The checksum shows that the
+/// broker also keeps the table in its log. Changing the file would make that broker load the table
+/// from the file instead of from the log.
 pub fn add_rows(older: &[u8], newer: &[u8], table: &str) -> Option<Vec<u8>> {
     if [older, newer]
         .iter()

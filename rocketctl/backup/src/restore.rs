@@ -25,14 +25,14 @@ const METADATA_FILES: [(&str, &str); 2] = [
     ("config/subscriptionGroup.json", "subscriptionGroupTable"),
 ];
 
-/// Once a restore has written everything into [`STAGING_DIR`], it renames that directory to this
-/// name. The restore then moves the directory's content into place.
+/// The name to which a restore renames [`STAGING_DIR`] once everything is written. The restore then
+/// moves the directory's content into place.
 const COMPLETE_DIR: &str = "restored";
 
 /// Restored files are accessible only to their owner, because they may contain passwords.
 const FILE_MODE: u32 = 0o600;
 
-/// What to restore.
+/// Selects the backup or the point in time to restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RestorePoint {
     /// The newest backup.
@@ -98,8 +98,8 @@ pub async fn list(repository: &BackupRepository) -> Result<Vec<i64>, BackupError
         .collect())
 }
 
-/// Returns the size in bytes of each recent backup, keyed by the time of the backup. `newest` is
-/// the number of backups to look at. A backup whose manifest cannot be read is left out.
+/// Returns the sizes in bytes of the most recent backups, keyed by the time of the backup. `newest`
+/// is the number of backups to include. A backup whose manifest cannot be read is left out.
 pub async fn sizes(
     repository: &BackupRepository,
     newest: usize,
@@ -482,8 +482,9 @@ pub async fn restore(
     })
 }
 
-/// Writes the small files of `metadata_backup` (everything but the commit log) below `directory`,
-/// and returns their total size. `log_backup` is the backup from which the commit log is restored.
+/// Writes the metadata files of `metadata_backup` (everything but the commit log) below
+/// `directory`, and returns their total size. `log_backup` is the backup from which the commit log
+/// is restored.
 async fn restore_files(
     repository: &BackupRepository,
     metadata_backup: &BackupManifest,

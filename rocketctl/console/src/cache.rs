@@ -27,7 +27,7 @@ use tokio::sync::{Semaphore, watch};
 
 use crate::redaction::{UserSettings, redact, user_settings};
 
-/// Time that a page waits for responses.
+/// The maximum time that a page waits for responses.
 const PAGE_WAIT: Duration = Duration::from_millis(600);
 /// The timeout of a request to a backup sidecar.
 const SIDECAR_TIMEOUT: Duration = Duration::from_secs(2);
@@ -35,10 +35,9 @@ const SIDECAR_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_REQUESTS: usize = 32;
 /// The maximum number of concurrent requests to one server.
 const MAX_REQUESTS_PER_SERVER: usize = 8;
-/// A server that did not answer is asked again after this time.
+/// The delay before a server that did not answer is asked again.
 const RETRY_BACKOFF: Duration = Duration::from_secs(5);
-/// How long after the end of its TTL a cached response may still be shown, while its refresh is in
-/// flight.
+/// The time for which an expired response may still be shown while its refresh is in flight.
 const STALE_AFTER: Duration = Duration::from_secs(5);
 /// Responses that no page has used for this long are evicted.
 const EVICT_AFTER: Duration = Duration::from_secs(600);
@@ -58,11 +57,11 @@ const REQUEST_SPACING: Duration = Duration::from_millis(200);
 /// How old a response may be if its content seldom changes.
 pub(crate) const LONG_TTL: Duration = Duration::from_secs(30);
 
-/// On the overview page, requests about consumers are spaced this many times [`REQUEST_SPACING`]
-/// apart. That leaves most of the page's requests for the status of brokers.
+/// The factor by which the overview page multiplies [`REQUEST_SPACING`] for requests about
+/// consumers. The wider spacing leaves most of the page's requests for the status of brokers.
 const OVERVIEW_REQUEST_WEIGHT: usize = 6;
-/// A large response counts as several requests. Each additional request stands for this many queues
-/// or topics in the response.
+/// The number of queues or topics in a response that count as one additional request when a TTL is
+/// computed. A large response is therefore refreshed less often.
 const ROWS_PER_REQUEST: usize = 200;
 /// The maximum age of the consumer statistics on the overview page, no matter how many consumer
 /// groups there are.
@@ -96,7 +95,7 @@ pub(crate) struct CachedAdminResponse<T> {
     /// The response, or `None` if the server has not answered.
     pub(crate) value: Option<Arc<T>>,
     pub(crate) fetched_at_ms: i64,
-    /// The previous response and the time at which it was fetched, for computing rates.
+    /// The fetch time and the value of the previous response, for computing rates.
     pub(crate) previous_sample: Option<(i64, Arc<T>)>,
     /// Why the last request failed. If both this and `value` are `None`, the request is still in
     /// flight.
@@ -209,7 +208,7 @@ impl<T: Send + Sync + 'static> TtlCache<T> {
     /// pages share one refresh.
     ///
     /// Returns a receiver with which to wait for the running refresh. Returns `None` if no refresh
-    /// is running, or if the refresh is not worth waiting for.
+    /// is running, or if the last request failed.
     fn refresh_if_expired<F>(
         &self,
         reader: &CacheReader,
@@ -446,8 +445,8 @@ pub(crate) struct PendingMessageStats {
     pub(crate) half_queue_progress: Option<ConsumeStats>,
 }
 
-/// The last route data of each broker group, and when that data was seen. Name servers forget a
-/// broker that is down, but the broker's row must not disappear from the page.
+/// The most recent route data of each broker group, with the time at which it was seen. Name
+/// servers forget a broker that is down, but the broker's row must not disappear from the page.
 #[derive(Default)]
 struct LastSeenBrokerGroupCache(BTreeMap<String, (Instant, BrokerData)>);
 
@@ -588,8 +587,8 @@ impl ClusterCache {
     }
 }
 
-/// The system consumer group of the transaction checks. Its offsets show which transactions have
-/// been committed or rolled back.
+/// The system consumer group with which a broker checks the state of transactions. Its offsets show
+/// which transactions have been committed or rolled back.
 const TRANSACTION_CHECKS: &str = "CID_RMQ_SYS_TRANS";
 /// The topic of half messages.
 pub(crate) const HALF_TOPIC: &str = "RMQ_SYS_TRANS_HALF_TOPIC";
@@ -647,16 +646,16 @@ impl CacheReader {
                 futures::join!(admin.broker_runtime_info(&broker), admin.ha_status(&broker));
             let runtime = runtime?;
 
-            // In a report, `lacks_dledger` and `lacks_failover` mean that the broker has rejected
-            // that request as unsupported. Skip the requests that the last report marks in this
-            // way. But after a restart the broker may run in another mode, so use the last report
-            // only if it has the same boot timestamp.
+            // Skip the dledger and failover requests if the broker has already rejected them as
+            // unsupported. After a restart the broker may run in another mode, so rely on the last
+            // report only if it has the same boot timestamp.
             let report_of_same_boot = last_report
                 .filter(|last_report| last_report.runtime.boot_timestamp == runtime.boot_timestamp);
-            let (skips_dledger, skips_failover) = match report_of_same_boot {
-                Some(report) => (report.lacks_dledger, report.lacks_failover),
-                None => (false, false),
-            };
+            let skips_dledger = report_of_same_boot
+                .as_ref()
+                .is_some_and(|report| report.lacks_dledger);
+            let skips_failover = report_of_same_boot.is_some_and(|report| report.lacks_failover);
+
             let ((dledger, lacks_dledger), (failover, lacks_failover)) = futures::join!(
                 unless_unsupported(skips_dledger, admin.dledger_status(&broker)),
                 unless_unsupported(skips_failover, admin.failover_status(&broker)),
@@ -1385,8 +1384,8 @@ async fn unless_unsupported<T>(
     }
 }
 
-/// Treats a refusal as "the broker has nothing of this kind", and returns `None` for it. A refusal
-/// for lack of permission remains an error.
+/// Converts a refusal into `None`, which means that the broker has no data of the requested kind. A
+/// refusal for lack of permission remains an error.
 fn refusal_as_none<T>(response: Result<T, AdminError>) -> Result<Option<T>, AdminError> {
     match response {
         Ok(value) => Ok(Some(value)),

@@ -1,4 +1,5 @@
-//! The lag, pace and failures of all consumer groups, for the overview page and the health check.
+//! The lag, consumption rates and failures of all consumer groups, for the overview page and the
+//! health check.
 
 use std::collections::BTreeMap;
 
@@ -37,8 +38,8 @@ pub(crate) struct ConsumerGroupStatus {
     pub(crate) trend: ConsumerGroupTrend,
     /// Whether the group retries many messages, or has a new dead letter.
     pub(crate) is_failing: bool,
-    /// Whether messages are waiting or failing, but more samples are needed to tell if that is a
-    /// problem.
+    /// Whether the group has a large lag or recent retries, and more samples of its offsets are
+    /// needed to tell whether it keeps up.
     pub(crate) needs_more_samples: bool,
 }
 
@@ -125,7 +126,8 @@ pub(crate) async fn overview(cache: &CacheReader) -> ConsumerOverview {
     stats_by_group.retain(|group, _| !is_system_group(group));
 
     let now_ms = now_ms();
-    let status_of_group = |(name, stats): (&&str, &Vec<(i64, &ConsumeStats)>)| {
+    let mut groups = Vec::new();
+    for (name, stats) in &stats_by_group {
         // If a master has not responded, the statistics are partial, so lag and trend are unknown.
         // Otherwise `with_history` adds the statistics to the group's history as a new sample.
         let stats = have_all_responded.then_some(stats.as_slice());
@@ -134,15 +136,14 @@ pub(crate) async fn overview(cache: &CacheReader) -> ConsumerOverview {
         let group_dead_letters = dead_letters
             .as_ref()
             .and_then(|by_group| dead_letters_of(by_group, name));
-        ConsumerGroupStatus::new(
+        groups.push(ConsumerGroupStatus::new(
             name,
             stats,
             trend.unwrap_or_default(),
             group_dead_letters,
             now_ms,
-        )
-    };
-    let mut groups: Vec<_> = stats_by_group.iter().map(status_of_group).collect();
+        ));
+    }
     groups.sort_by_key(|group| std::cmp::Reverse(group.urgency()));
 
     ConsumerOverview {

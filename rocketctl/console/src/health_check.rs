@@ -26,8 +26,8 @@ const ROUND_TIMEOUT: Duration = AdminClient::TIMEOUT.saturating_mul(4);
 
 /// Assesses the health of a cluster.
 ///
-/// It may be unclear whether a consumer group keeps up. In that case, this function samples the
-/// group's offsets for at most `max_sampling_time`, unless it has already found a critical problem.
+/// If it is unclear whether a consumer group keeps up, this function samples the group's offsets
+/// for at most `max_sampling_time`. It does not sample once it has found a critical problem.
 ///
 /// `pod_at` maps a server's address to its pod name. It is used for servers that do not report
 /// their pod name.

@@ -44,8 +44,8 @@ pub struct ServerCounts {
 
 /// Assesses the health of a cluster. A server whose response is still pending causes no finding.
 pub fn assess(cluster: &ClusterObservation) -> ClusterHealth {
-    // The probe of a name server asks it which broker groups are no longer registered. The result
-    // of that request also shows whether the name server is up.
+    // Each name server was asked which broker groups are no longer registered. The result of that
+    // request also shows whether the name server is up.
     let name_server_probes = || {
         cluster
             .name_servers
@@ -216,24 +216,39 @@ fn assess_group(group: &BrokerGroupObservation, all_name_servers_respond: bool) 
         }
     }
 
-    // Report failed sends only if no other finding explains them. A corrupted log is critical for
-    // consumers, but the broker still accepts messages.
-    let are_failures_explained = findings.iter().any(|finding| match finding.reason {
+    // Assess failed sends last, because one of the findings above may explain them.
+    let send_failure_finding = assess_send_failures(group, &findings);
+    findings.extend(send_failure_finding);
+    findings
+}
+
+/// Returns a finding if sends to the group have recently failed, unless one of `other_findings`
+/// explains the failures.
+fn assess_send_failures(
+    group: &BrokerGroupObservation,
+    other_findings: &[Finding],
+) -> Option<Finding> {
+    let are_failures_explained = other_findings.iter().any(|finding| match finding.reason {
         Reason::QuotaExhausted => true,
+        // A corrupted log is critical for consumers, but the broker still accepts messages.
         Reason::CommitLogCorrupted => false,
         _ => finding.description.severity == Severity::Critical,
     });
-    let failure_statuses: BTreeSet<_> = reports()
+
+    let failure_statuses: BTreeSet<_> = group
+        .brokers
+        .iter()
+        .filter_map(health_report_of)
         .flat_map(|report| report.recent_send_failures.keys().cloned())
         .collect();
     let status_list = Vec::from_iter(failure_statuses).join(", ");
-    if !are_failures_explained && !status_list.is_empty() {
-        findings.push(Finding::new(
-            Reason::SendsFailing,
-            &[group_name, &status_list],
-        ));
+    if are_failures_explained || status_list.is_empty() {
+        return None;
     }
-    findings
+    Some(Finding::new(
+        Reason::SendsFailing,
+        &[&group.name, &status_list],
+    ))
 }
 
 /// Assesses a broker group that has a master. Returns a finding if fewer replicas are in sync than

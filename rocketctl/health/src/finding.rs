@@ -24,7 +24,7 @@ pub struct ReasonDescription {
     /// The template of the message, which describes the problem. Each `{}` stands for the next of
     /// [`Finding::values`].
     pub template: &'static str,
-    /// What the problem means for producers and consumers.
+    /// The effect of the problem on producers and consumers.
     pub impact: &'static str,
     /// How to fix the problem.
     pub remedy: &'static str,
@@ -32,7 +32,8 @@ pub struct ReasonDescription {
 
 macro_rules! reasons {
     ($($name:ident: $severity:ident, $alert:expr, $template:literal, $impact:literal, $remedy:literal;)*) => {
-        /// The kind of a finding. Its name is stable, for scripts.
+        /// The kind of a finding. The names of the variants are stable, so that scripts can rely on
+        /// them.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
         pub enum Reason {
             $(#[doc = $template] $name,)*

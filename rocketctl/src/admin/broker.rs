@@ -209,8 +209,8 @@ async fn change_config(
     }
 
     if !effects.is_empty() {
-        // The user confirms only once, for the kind of loss with the stricter confirmation. That is
-        // `Hidden`, because only `Hidden` requires `--yes` in a script.
+        // Ask only once for all changes. `Hidden` takes precedence over `Deleted`, because only
+        // `Hidden` requires `--yes` in a script.
         let strictest_loss = if hides_messages {
             MessageLoss::Hidden
         } else {
@@ -242,7 +242,9 @@ fn message_loss(key: &str, old: &str, new: &str) -> Option<MessageLoss> {
     let is_readable =
         |perm: &str| number(perm).is_none_or(|p| p.max(0) & i64::from(PERM_READ) != 0);
 
-    let (loss, applies) = match key {
+    // For each key, give the kind of loss that it can cause, and the condition under which a change
+    // causes that loss.
+    let (loss, is_risky_change) = match key {
         "brokerPermission" => (MessageLoss::Hidden, is_readable(old) && !is_readable(new)),
         "storePathRootDir" | "storePathCommitLog" | "storePathDLedgerCommitLog" => {
             (MessageLoss::Hidden, new != old)
@@ -261,7 +263,7 @@ fn message_loss(key: &str, old: &str, new: &str) -> Option<MessageLoss> {
         | "transactionCheckMax" => (MessageLoss::Deleted, is_lower),
         _ => return None,
     };
-    applies.then_some(loss)
+    is_risky_change.then_some(loss)
 }
 
 fn parse_key_value(text: &str) -> Result<(String, String)> {

@@ -107,8 +107,8 @@ async fn broker_rows(admin: &AdminClient) -> Result<Vec<ClusterListBrokerRow>> {
                     Err(error) => (BrokerRuntimeInfo::default(), Some(error)),
                 };
 
-                // Not every broker reports whether it acts as a master. A broker that does not is
-                // shown as active if it has returned any statistics.
+                // If a broker does not report whether it acts as a master, show it as active as
+                // long as it has returned any statistics.
                 rows.push(ClusterListBrokerRow {
                     cluster: cluster.clone(),
                     broker_name: group.broker_name.clone(),

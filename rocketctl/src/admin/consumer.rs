@@ -265,8 +265,9 @@ pub(super) async fn require_group(admin: &AdminClient, group: &str) -> Result<()
     Err(failure)
 }
 
-/// Prints the brokers to which a command was applied. A broker that is down is missing from this
-/// list, because the name servers forget it. Only the user can tell whether that has happened.
+/// Prints the brokers to which a command was applied, so that the user can check that none is
+/// missing. The command cannot check this itself, because the name servers forget a broker that is
+/// down.
 pub(super) fn note_covered_brokers(route: &TopicRouteData) {
     let names: Vec<&str> = route
         .broker_datas
@@ -293,6 +294,8 @@ async fn reset(admin: &AdminClient, args: &ConsumerResetArgs) -> Result<()> {
     }
     require_group(admin, group).await?;
 
+    // The preview serves as the output, even with `--execute`. It also shows how many unread
+    // messages the group would skip, which the user must confirm.
     let mut queue_resets = admin.preview_reset(&route, group, topic, args.to).await?;
     let mut errors = Vec::new();
     if args.execute {

@@ -151,13 +151,12 @@ async fn resend(admin: &AdminClient, args: &DeadLetterResendArgs) -> Result<()> 
     let group = args.group.as_str();
     let (route, mut dead_letters) = newest_dead_letters(admin, group, usize::MAX).await?;
 
-    // Keep the selected messages. A message that was resent and failed again is stored twice with
-    // the same id, so keep only its newest copy.
+    dead_letters.retain(|dead_letter| args.all || args.ids.contains(&dead_letter.id));
+
+    // A message that was resent and failed again is stored twice with the same id. Keep only its
+    // newest copy, which comes first in the list.
     let mut selected_ids = BTreeSet::new();
-    dead_letters.retain(|dead_letter| {
-        let is_selected = args.all || args.ids.contains(&dead_letter.id);
-        is_selected && selected_ids.insert(dead_letter.id.clone())
-    });
+    dead_letters.retain(|dead_letter| selected_ids.insert(dead_letter.id.clone()));
 
     for id in &args.ids {
         ensure!(selected_ids.contains(id), "{group} has no dead letter {id}");

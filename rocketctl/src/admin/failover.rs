@@ -41,8 +41,8 @@ pub(crate) struct PromoteToMasterArgs {
     confirm: ConfirmArgs,
 }
 
-/// The mode by which a broker's role is decided, together with the status that the broker reports
-/// in that mode.
+/// The way in which a broker gets its role (fixed, controller or dledger), together with the status
+/// that the broker reports in that mode.
 pub(crate) enum ElectionStatus {
     Controller(Box<ReplicaFailoverStatus>),
     DLedger(Box<DLedgerStatus>),
@@ -131,8 +131,8 @@ pub(crate) async fn promote(admin: &AdminClient, args: &PromoteToMasterArgs) -> 
         Err(error) => return Err(error.into()),
     };
 
-    // The controller may not know the group. If the query of a member has failed above, report that
-    // error then, because it says more than "no such broker".
+    // Fail if the controller does not know the group. If a member could not be queried above,
+    // report that error, because it is more informative than "no such broker".
     let Some((status, member_name)) =
         find_controller_group(&controller_groups, group, requested_member)
     else {
@@ -277,8 +277,8 @@ async fn promote_dledger(
     Ok(())
 }
 
-/// Returns whether `name` refers to `pod`. A bare number is a member id. So it never refers to a
-/// pod, even though pod names end in a number.
+/// Returns whether `name` refers to `pod`. A bare number is a member id and never refers to a pod,
+/// even though pod names end in a number.
 fn is_pod(pod: &str, name: &str) -> bool {
     name.contains('-') && is_called(pod, name)
 }
@@ -317,10 +317,9 @@ pub(crate) async fn elect(
     member: Option<ReplicaId>,
     accept_loss: bool,
 ) -> Result<String> {
-    // The output shows member names, which are derived from the members' addresses. So collect the
-    // addresses. The group's state has an address for every member. If a member has reported its
-    // address itself, that address takes precedence. A failed request is ignored, because the names
-    // are only for printing.
+    // Collect the addresses of the members, from which the names in the output are derived. An
+    // address that a member has reported itself overrides the address in the group's state. Ignore
+    // a failed request, because the names are only for printing.
     let groups = admin.controller_groups().await.unwrap_or_default();
     let mut addresses_by_id = BTreeMap::new();
     for status in groups

@@ -40,9 +40,10 @@ use crate::output::time;
 
 /// How often old backups are deleted if `--keep` is given.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(3600);
-/// How long a named backup waits after it was requested. The wait gives earlier messages and
-/// offsets time to reach the disk, so that the backup contains them. A broker flushes its log at
-/// least every 10 s (`flushCommitLogThoroughInterval`) and saves offsets every 5 s.
+/// The delay between the request for a named backup and the start of that backup. The delay gives
+/// earlier messages and offsets time to reach the disk, so that the backup contains them. A broker
+/// flushes its log at least every 10 s (`flushCommitLogThoroughInterval`) and saves offsets every 5
+/// s.
 const SYNC_DELAY: Duration = Duration::from_secs(11);
 /// The delay after the first failed backup. It doubles with each further failure, up to the backup
 /// interval.
@@ -106,7 +107,7 @@ struct BackupAgentStatus {
     last_success_ms: Option<i64>,
     failures: u64,
     uploaded_bytes: u64,
-    /// Why the last backup has failed, or why old backups could not be deleted.
+    /// The error of the last attempt to make a backup or to delete old backups.
     error: Option<String>,
     has_last_attempt_failed: bool,
     /// Whether the last attempt failed because the repository holds backups of a different
@@ -132,10 +133,10 @@ struct NamedBackupRequest {
 }
 
 impl BackupAgentStatus {
-    /// If backups are overdue, returns the reason. There are two possible reasons. Either no backup
-    /// has succeeded for too long, or the repository holds backups of a different CommitLog, so
-    /// that no backup can succeed. The alert rule `RocketMQBackupsFail` uses the same time limit as
-    /// this function.
+    /// Returns the reason why backups are overdue, or `None` if they are not. Backups are overdue
+    /// if none has succeeded for too long. They are also overdue if the repository holds backups of
+    /// a different CommitLog, because no backup can succeed then. The alert rule
+    /// `RocketMQBackupsFail` uses the same time limit as this function.
     fn overdue(&self, now_ms: i64) -> Option<String> {
         let limit_ms =
             i64::try_from((2 * self.interval + OVERDUE_GRACE).as_millis()).unwrap_or(i64::MAX);
@@ -166,9 +167,8 @@ impl BackupAgentStatus {
     /// Records an attempt that ended without an error.
     ///
     /// `lagging_end_offset` is set if the store's log is shorter than the log in the backup, and
-    /// gives the end of the store's log. In that case, the attempt counts as a success only if the
-    /// store is catching up. The store is catching up if the end of its log has moved since the
-    /// previous attempt.
+    /// gives the end of the store's log. In that case, the attempt counts as a success only if that
+    /// end has moved since the previous attempt, which shows that the store is catching up.
     fn record_success(&mut self, started_at_ms: i64, lagging_end_offset: Option<u64>) {
         if lagging_end_offset.is_none() || lagging_end_offset != self.lagging_store_end_phy_offset {
             self.last_success_ms = Some(started_at_ms);
@@ -181,7 +181,7 @@ impl BackupAgentStatus {
 #[derive(Debug, Default)]
 struct AgentState {
     status: Mutex<BackupAgentStatus>,
-    /// Requests for backups must be signed with this secret.
+    /// The key with which requests for backups must be signed, or `None` if they need no signature.
     request_signing_key: Option<SigningKey>,
     backup_requested: Notify,
     store_root: PathBuf,
@@ -536,8 +536,8 @@ impl BackupAgent {
         Ok(())
     }
 
-    /// Makes a backup. Users can request a *named* backup. If such requests are due when this
-    /// backup starts, this backup fulfils them all and gets each of the requested names.
+    /// Makes a backup, and gives it the names of all requests for named backups that are due when
+    /// the backup starts.
     async fn back_up(&mut self) -> Result<(), BackupError> {
         self.shared.status.lock().last_attempt_at = Some(Instant::now());
         let repository = &self.repository.current()?;

@@ -76,13 +76,13 @@ pub(super) async fn run(args: &RestoreDrillArgs) -> Result<()> {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct RestoreDrillHistory {
-    /// When the last drill began.
+    /// The start time of the last drill.
     began: Option<i64>,
-    /// The number of drills that have started since the most recent drill that finished.
+    /// The number of consecutive drills that have started but not finished.
     unfinished: u32,
     last: Option<RestoreDrillResult>,
-    /// When the last successful drill ended. If no drill has succeeded yet, this is when the first
-    /// drill began.
+    /// The end time of the last successful drill, or the start time of the first drill if none has
+    /// succeeded yet.
     succeeded: Option<i64>,
 }
 

@@ -362,8 +362,8 @@ async fn create(args: &BackupCreateArgs) -> Result<()> {
     Ok(())
 }
 
-/// Fails if the backup `other` still has the right to `name`. If a new backup took the name,
-/// `other` would no longer be protected from pruning.
+/// Fails if `name` belongs to the backup `other` and has not expired. If a new backup took the
+/// name, `other` would no longer be protected from pruning.
 fn ensure_name_unused(name: &str, other: &NamedBackup, url: &str, now_ms: i64) -> Result<()> {
     ensure!(
         other.keep_until.is_some_and(|until| until <= now_ms),

@@ -153,8 +153,8 @@ enum PeerData {
 ///   and its slaves copy everything from it.
 /// - With `--when-empty`, a group is also restored later, if none of its members has data. Only the
 ///   first member is restored, even in a dledger group, so that a single member makes the decision.
-///   Also, the first member must ask the others whether they have data. They can answer only once
-///   they run, so they cannot wait for a restore themselves.
+///   The other members start without a restore, because they must be running before they can tell
+///   the first member whether they have data.
 pub(super) async fn restore(args: &RestorePodFromBackupArgs) -> Result<()> {
     if backup::has_store(&args.to)? {
         say!("{} has a store already", args.to.display());

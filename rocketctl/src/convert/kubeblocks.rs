@@ -20,41 +20,47 @@ const ADDON_KEYS: &str =
 
 /// Converts each KubeBlocks `Cluster` among `objects` that runs RocketMQ.
 pub(super) fn convert(objects: &[Value]) -> impl Iterator<Item = ConvertedCluster> {
-    objects.iter().filter_map(|object| {
-        let version = object["apiVersion"].as_str()?;
-        if object["kind"] != "Cluster" || !version.starts_with("apps.kubeblocks.io/") {
-            return None;
-        }
+    objects
+        .iter()
+        .filter_map(move |object| convert_if_rocketmq(object, objects))
+}
 
-        // A *sharding* is a set of equal shards in a KubeBlocks cluster. A sharding runs brokers if
-        // the whole cluster uses the RocketMQ addon, or if the sharding's template refers to a
-        // RocketMQ component.
-        //
-        // The API versions `v1` and `v1alpha1` name some fields differently, so both names are
-        // tried.
-        let spec = &object["spec"];
-        let is_rocketmq = |name: &Value| {
-            name.as_str()
-                .is_some_and(|name| name.starts_with("rocketmq"))
-        };
-        let uses_rocketmq_addon =
-            is_rocketmq(&spec["clusterDef"]) || is_rocketmq(&spec["clusterDefinitionRef"]);
-        let mut broker_shardings = items(&spec["shardings"])
-            .chain(items(&spec["shardingSpecs"]))
-            .filter(|sharding| {
-                uses_rocketmq_addon || is_rocketmq(&sharding["template"]["componentDef"])
-            });
+/// Converts `object` if it is a KubeBlocks `Cluster` that runs RocketMQ brokers, and returns `None`
+/// otherwise. `objects` are all input objects.
+fn convert_if_rocketmq(object: &Value, objects: &[Value]) -> Option<ConvertedCluster> {
+    let version = object["apiVersion"].as_str()?;
+    if object["kind"] != "Cluster" || !version.starts_with("apps.kubeblocks.io/") {
+        return None;
+    }
 
-        let first_sharding = broker_shardings.next()?;
-        let mut converted = convert_cluster(object, first_sharding, objects);
-        for sharding in broker_shardings {
-            converted.warnings.push(format!(
-                "the sharding {} is left out: only the first one is converted",
-                sharding["name"]
-            ));
-        }
-        Some(converted)
-    })
+    // A *sharding* is a set of equal shards in a KubeBlocks cluster. A sharding runs brokers if
+    // the whole cluster uses the RocketMQ addon, or if the sharding's template refers to a
+    // RocketMQ component.
+    //
+    // The API versions `v1` and `v1alpha1` name some fields differently, so both names are
+    // tried.
+    let spec = &object["spec"];
+    let is_rocketmq = |name: &Value| {
+        name.as_str()
+            .is_some_and(|name| name.starts_with("rocketmq"))
+    };
+    let uses_rocketmq_addon =
+        is_rocketmq(&spec["clusterDef"]) || is_rocketmq(&spec["clusterDefinitionRef"]);
+    let mut broker_shardings = items(&spec["shardings"])
+        .chain(items(&spec["shardingSpecs"]))
+        .filter(|sharding| {
+            uses_rocketmq_addon || is_rocketmq(&sharding["template"]["componentDef"])
+        });
+
+    let first_sharding = broker_shardings.next()?;
+    let mut converted = convert_cluster(object, first_sharding, objects);
+    for sharding in broker_shardings {
+        converted.warnings.push(format!(
+            "the sharding {} is left out: only the first one is converted",
+            sharding["name"]
+        ));
+    }
+    Some(converted)
 }
 
 fn items(list: &Value) -> impl Iterator<Item = &Value> {

@@ -18,8 +18,8 @@ use crate::manifest;
 
 /// Prints the changes that applying `file` would cause.
 ///
-/// `expected_name` is the cluster named on the command line, if any. `kubectl_get` runs `kubectl get` with
-/// the given arguments, and returns `None` if kubectl finds nothing.
+/// `expected_name` is the cluster named on the command line, if any. `kubectl_get` runs
+/// `kubectl get` with the given arguments, and returns `None` if kubectl finds nothing.
 pub(super) fn show(
     file: &Path,
     expected_name: Option<&str>,
@@ -27,10 +27,9 @@ pub(super) fn show(
 ) -> Result<()> {
     let text = manifest::read(file)?;
 
-    // Some validation rules, the transition rules, compare the file with the existing cluster. But
-    // the existing cluster can be fetched only after the cluster's name has been read from the
-    // file. So check the file twice: now without an existing cluster, and again after fetching the
-    // cluster.
+    // Check the file twice. This first check yields the cluster's name, which is needed to fetch
+    // the existing cluster. The second check also applies the CRD's transition rules, which compare
+    // the file with the existing cluster.
     let file_manifest = manifest::check(file, &text, None)?;
     let name = file_manifest.cluster.name.as_str();
     ensure!(

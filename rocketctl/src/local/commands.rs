@@ -132,8 +132,8 @@ pub(crate) fn up(root: &LocalClustersRootDir, args: &UpArgs) -> Result<()> {
     preliminary.check_object_problems(files_label)?;
     let directory = root.cluster(&preliminary.cluster.namespace, &preliminary.cluster.name);
 
-    // Check the manifest again, this time also as a change of the last applied manifest. A stopped
-    // cluster restricts changes too, because its data still exists.
+    // Check the manifest again, this time also as a change of the last applied manifest. The rules
+    // for changes also apply to a stopped cluster, because its data still exists.
     let old_manifest = manifest::last_applied(&directory.manifest())?;
     let old_resource = old_manifest.as_ref().map(|manifest| &manifest.resource);
     let manifest = manifest::check(files_label, &manifest_text, old_resource).map_err(|error| {
@@ -273,6 +273,8 @@ fn run_supervisor(
 
     runtime.block_on(supervisor.run(manifest, |state| {
         progress.show(state);
+
+        // Start the console the first time that the cluster is running.
         if state.phase == LocalClusterPhase::Running
             && let Some(console) = console.take()
             && let Err(e) = show_console(console, &state.name_servers)
@@ -323,6 +325,8 @@ fn update_running_cluster(
     let addresses = directory
         .addresses()?
         .context("addresses.json is missing")?;
+
+    // Check the manifest before storing it, so that a refused manifest changes nothing.
     supervisor::check(directory, new, &addresses).with_context(|| {
         format!(
             "{} is refused, and nothing has changed",
@@ -347,7 +351,7 @@ fn update_running_cluster(
         return Ok(());
     }
 
-    // SIGUSR1 makes the supervisor reread the stored manifest.
+    // Store the manifest, and then send SIGUSR1, which makes the supervisor reread it.
     say!("{title} is running already; the changes are applied to it");
     directory.replace("cluster.yaml", manifest_text.as_bytes())?;
     signal(state.supervisor_pid, Signal::USR1).with_context(|| {
@@ -456,7 +460,7 @@ fn spawn_background_supervisor(
     Ok(())
 }
 
-/// The change of a cluster whose completion a command waits for.
+/// The operation that a command is waiting for: the start or an update of a cluster.
 enum AwaitedChange<'a> {
     /// This command has started the cluster, so the supervisor is its child process.
     Start { supervisor: Child },

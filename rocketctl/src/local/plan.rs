@@ -84,7 +84,8 @@ pub(crate) struct LocalPodSpec {
     pub(crate) tls: Option<ValidatedTlsSpec>,
     /// Whether the broker rejects unauthenticated requests.
     pub(crate) enforces_users: bool,
-    /// The internal user with which the broker signs its requests.
+    /// The state of the password rotation, which determines the internal user with which the broker
+    /// signs its requests.
     pub(crate) signing_user: Option<PasswordRotation>,
     /// The process that restores a backup. It runs to completion before the broker starts.
     pub(crate) restore_init_container: Option<HelperContainerSpec>,
@@ -520,9 +521,9 @@ fn config_map_files(
         };
 
         for (file_name, text) in config_map.data.iter().flatten() {
-            // A pod's *own file* is `<pod name>.conf`. The ConfigMap of a broker group has such a
-            // file for each member. A pod that has an own file gets only that file. Any other pod
-            // gets all files.
+            // The ConfigMap of a broker group has a file `<pod name>.conf` for each member. If
+            // there is such a file for this pod, the pod gets only that file. Otherwise it gets all
+            // files.
             let has_own_file = objects.config_of(&pod.name).is_some();
             let needs_file = !has_own_file || *file_name == format!("{}.conf", pod.name);
             if needs_file {

@@ -163,9 +163,8 @@ async fn run_processes(
         p.address = pod.address.to_string();
     });
 
-    // `crash_reason` says why a process has exited. It is `None` if the desired state has changed
-    // instead, in which case `monitor` returns `None`. The second branch is disabled if the pod has
-    // no sidecar.
+    // Wait until the server or the sidecar exits, or until the desired state changes. In the last
+    // case, `crash_reason` is `None`. The second branch is disabled if the pod has no sidecar.
     let crash_reason = tokio::select! {
         exit = monitor(&mut server, pod, revision, desired, status_store) => {
             exit.map(|status| describe(status, &pod.log))

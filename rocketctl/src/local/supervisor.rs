@@ -61,7 +61,8 @@ pub(crate) struct Supervisor {
     directory: LocalClusterDir,
     status_store: Arc<LocalClusterStateStore>,
     pods: BTreeMap<String, LocalPodHandle>,
-    /// The last applied objects, as an API server would have them.
+    /// The Kubernetes objects that were applied last. In Kubernetes, the API server would store
+    /// them.
     applied_objects: DesiredKubeObjects,
     /// The pods that should run according to `applied_objects`. The name servers come first.
     desired_pods: Vec<Arc<LocalPodSpec>>,

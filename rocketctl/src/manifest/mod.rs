@@ -273,9 +273,8 @@ fn normalize_cluster(resource: &mut Value) -> Result<(), ManifestProblems> {
     Ok(())
 }
 
-/// Validates the objects that accompany the RocketCluster in a manifest. Returns two collections.
-/// The first holds the topics, consumer groups and users, and the second holds the Secrets. Objects
-/// of other kinds are ignored.
+/// Validates the objects that accompany the RocketCluster in a manifest. Returns the metadata
+/// objects (topics, consumer groups and users) and the Secrets. Objects of other kinds are ignored.
 ///
 /// A topic, consumer group or user without a namespace gets `cluster_namespace`.
 fn read_other_objects(

@@ -169,6 +169,8 @@ where
         let mut has_kind = false;
         while let Some((event, span)) = self.next_child()? {
             let line = span.start.line();
+
+            // An unquoted `<<` is a merge key: the fields of its value are added to this map.
             let is_merge_key = matches!(
                 &event,
                 Event::Scalar { value, style: ScalarStyle::Plain { .. }, tag: None, .. } if value == "<<"

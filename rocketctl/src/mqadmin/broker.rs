@@ -529,6 +529,7 @@ async fn add_topic_rows(
         .collect();
     let (in_tps, in_day_count) = sum_traffic(call, &masters, "TOPIC_PUT_NUMS", topic).await;
 
+    // A topic without consumer groups gets a single row with placeholders.
     let groups = groups_of(call, &route, topic).await?;
     let shows_topic = !only_active || in_day_count > 0;
     if groups.is_empty() && shows_topic {

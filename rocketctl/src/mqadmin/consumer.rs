@@ -441,9 +441,8 @@ const GROUPS: TableLayout = TableLayout {
 
 /// Returns the offsets of a group in `topic`, or in all topics if no topic is given.
 ///
-/// Fails if no broker knows the group. If the group has no offsets, the result depends on its
-/// consumers. For a group that is online in clustering mode, the result is empty. For a group that
-/// is offline or broadcasts, the call fails.
+/// Fails if no broker knows the group. If the group has no offsets, returns an empty result if the
+/// group is online in clustering mode, and fails if the group is offline or in broadcasting mode.
 pub(super) async fn consume_stats(
     call: &CommandContext,
     group: &str,
@@ -487,9 +486,9 @@ async fn show_progress(call: CommandContext) -> Result<()> {
         let lag =
             offsets.broker_offset - offsets.consumer_offset - offsets.filtered_count.unwrap_or(0);
 
-        // In-flight messages have been pulled, but not committed. This count includes the messages
-        // that the filter excludes, so it could exceed the lag. Therefore cap it at the lag if the
-        // broker reports excluded messages.
+        // A message is in flight if it has been pulled but its offset is not committed yet. Unlike
+        // the lag, this count includes the messages that the filter excludes. So cap the count at
+        // the lag if the broker reports excluded messages.
         let mut inflight = offsets.pull_offset.unwrap_or_default() - offsets.consumer_offset;
         if offsets.filtered_count.is_some() {
             inflight = inflight.min(lag);

@@ -253,7 +253,7 @@ async fn track(
     (track_type(message, &broker_names, &members, &stats), None)
 }
 
-/// Which optional lines are printed for a message.
+/// Options that select the optional lines in the output for a message.
 struct MessagePrintOptions {
     /// Whether the offset message id is printed. It is false for `queryMsgByUniqueKey`.
     prints_offset_msg_id: bool,
@@ -438,8 +438,9 @@ async fn resend(call: &CommandContext, messages: &[MessageExt]) -> Result<()> {
     Ok(())
 }
 
-/// Has each message consumed at once by the push consumer `client_id`, and prints the results. Each
-/// message is delivered by the broker that stores it. The consumer group's offsets do not change.
+/// Makes the push consumer `client_id` consume each message immediately, and prints the results.
+/// Each message is delivered by the broker that stores it. The consumer group's offsets do not
+/// change.
 async fn consume_directly(
     call: &CommandContext,
     route: &TopicRouteData,

@@ -418,7 +418,7 @@ fn is_long_option_with_one_dash(command: &CommandSpec, arg: &str) -> bool {
     name.len() > 1 && (name == "namesrvAddr" || command.options.iter().any(|o| o.long == name))
 }
 
-/// A valid command line.
+/// A parsed and validated `mqadmin` command line.
 pub(crate) struct ParsedCommand {
     command: &'static CommandSpec,
     matches: ArgMatches,

@@ -100,7 +100,7 @@ const RESET: TableLayout = offline_layout!("#resetOffset");
 /// The table of `skipAccumulatedMessage` for an offline group.
 const SKIPPED: TableLayout = offline_layout!("#rollbackOffset");
 
-/// Who has performed an offset reset.
+/// The party that has performed an offset reset.
 enum ResetPerformer {
     Brokers,
     AdminClient,

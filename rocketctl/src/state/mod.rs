@@ -188,9 +188,9 @@ impl LocalClusterDir {
         self.replace("state.json", &serde_json::to_vec_pretty(state)?)
     }
 
-    /// Returns the existing broker groups by number, or `None` if they have not been stored yet. If
-    /// a group is closed to new messages, its value in the map is the reason. If a group is open,
-    /// its value is `None`.
+    /// Returns the existing broker groups by number, or `None` if they have not been stored yet. A
+    /// group's value is the reason why the group is closed to new messages, or `None` if it is
+    /// open.
     pub(crate) fn groups(&self) -> Result<Option<BTreeMap<i32, Option<BrokerGroupCloseReason>>>> {
         self.read_json("groups.json")
     }
@@ -313,9 +313,9 @@ pub(crate) struct LocalPodState {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) pid: Option<u32>,
     pub(crate) restarts: u32,
-    /// Increases with each restart that applies new settings.
+    /// A counter that increases with each restart that applies new settings.
     pub(crate) revision: u64,
-    /// When the pod started, in milliseconds since 1970.
+    /// The start time of the pod, in milliseconds since 1970.
     #[serde(rename = "since")]
     pub(crate) started_ms: i64,
     /// How long the pod took from its start to become ready.
@@ -338,7 +338,7 @@ pub(crate) struct LocalClusterState {
     /// Why the last manifest could not be applied.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(crate) problem: String,
-    /// What the supervisor is waiting for before its next step.
+    /// A description of the condition that the supervisor is waiting for before its next step.
     #[serde(rename = "waiting", default, skip_serializing_if = "Option::is_none")]
     pub(crate) waiting_for: Option<String>,
     /// The progress of the removal of a broker group.

@@ -347,7 +347,7 @@ pub(crate) fn removed_users(
     Ok(users)
 }
 
-/// Where this program finds the credentials and certificates for a cluster with users or TLS.
+/// The paths of the credentials and certificates for a cluster with users or TLS.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct LocalCredentialPaths {

@@ -125,7 +125,7 @@ pub enum AclAccessDenied {
     Forbidden {
         /// The user's name.
         user: String,
-        /// What the user may not do.
+        /// The permission that the user lacks.
         missing: String,
     },
     /// The `plain_acl.yml` account lacks a permission.
@@ -133,7 +133,7 @@ pub enum AclAccessDenied {
     Permission {
         /// The user's name.
         user: String,
-        /// What the user may not do.
+        /// The permission that the user lacks.
         missing: String,
     },
 }

@@ -15,8 +15,7 @@ use crate::shared_limit::{SharePermit, SharedLimit};
 /// counter rather than as a timestamp.
 const MIN_TIMESTAMP_MS: i64 = 1_000_000_000_000;
 const NANOS_PER_MILLI: i64 = 1_000_000;
-/// The maximum number of changes to a group's subscriptions that are logged individually for one
-/// heartbeat.
+/// For one heartbeat, at most this many changes to a group's subscriptions are logged individually.
 const MAX_LOGGED_CHANGES: usize = 16;
 
 /// Interprets a `subVersion` as a timestamp in milliseconds, or returns `None` if it is a counter.
@@ -106,7 +105,7 @@ impl ConsumerGroupMember {
     }
 }
 
-/// What a heartbeat has changed in one group.
+/// The changes that a heartbeat has made to one group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConsumerRegistrationOutcome {
     /// Whether the group has a new member or a different set of topics. If so, the members must be
@@ -253,29 +252,6 @@ impl ConsumerManager {
     /// happens, for example, when this broker's address was also given out as the address of its
     /// master.
     pub fn duplicate_memberships(&self, connection: u64) -> Vec<(ClientChannelInfo, ConsumerData)> {
-        let duplicate_membership = |name: &str, group: &ConsumerGroup| {
-            let state = group.state.read();
-            let members = &state.members_by_connection_id;
-            let client = &members.get(&connection)?.info;
-            let has_other_connection = members.values().any(|other| {
-                other.info.client_id == client.client_id && other.info.connection_id != connection
-            });
-            if !has_other_connection {
-                return None;
-            }
-
-            let subscriptions = state.subscriptions.values();
-            let data = ConsumerData {
-                consume_from_where: state.consume_from_where,
-                consume_type: state.consume_type,
-                group_name: name.to_owned(),
-                message_model: state.message_model,
-                subscription_data_set: subscriptions.map(|s| (*s.data).clone()).collect(),
-                unit_mode: false,
-            };
-            Some((client.clone(), data))
-        };
-
         let group_names = self
             .group_names_by_connection
             .lock()
@@ -284,7 +260,7 @@ impl ConsumerManager {
         group_names
             .iter()
             .flatten()
-            .filter_map(|name| duplicate_membership(name, &*self.group(name)?))
+            .filter_map(|name| self.group(name)?.duplicate_membership(name, connection))
             .collect()
     }
 
@@ -330,7 +306,7 @@ impl ConsumerGroup {
         state.consume_type = data.consume_type;
         state.message_model = data.message_model;
         state.consume_from_where = data.consume_from_where;
-        let (have_topics_changed, has_stored_all_subscriptions) = state.update_subscriptions(
+        let subscription_update = state.update_subscriptions(
             &data.group_name,
             client,
             &data.subscription_data_set,
@@ -374,11 +350,40 @@ impl ConsumerGroup {
         let may_have_unsubscribed_topic =
             may_read_fewer_topics && !state.has_member_without_subscription();
         Some(ConsumerRegistrationOutcome {
-            needs_rebalance: is_new_member || have_topics_changed,
+            needs_rebalance: is_new_member || subscription_update.have_topics_changed,
             is_new_member,
             may_have_unsubscribed_topic,
-            has_stored_all_subscriptions,
+            has_stored_all_subscriptions: subscription_update.has_stored_all,
         })
+    }
+
+    /// If the client on `connection` is also a member through another connection, returns that
+    /// client and the `ConsumerData` that its heartbeat would carry. `name` is this group's name.
+    fn duplicate_membership(
+        &self,
+        name: &str,
+        connection: u64,
+    ) -> Option<(ClientChannelInfo, ConsumerData)> {
+        let state = self.state.read();
+        let members = &state.members_by_connection_id;
+        let client = &members.get(&connection)?.info;
+        let has_other_connection = members.values().any(|other| {
+            other.info.client_id == client.client_id && other.info.connection_id != connection
+        });
+        if !has_other_connection {
+            return None;
+        }
+
+        let subscriptions = state.subscriptions.values();
+        let data = ConsumerData {
+            consume_from_where: state.consume_from_where,
+            consume_type: state.consume_type,
+            group_name: name.to_owned(),
+            message_model: state.message_model,
+            subscription_data_set: subscriptions.map(|s| (*s.data).clone()).collect(),
+            unit_mode: false,
+        };
+        Some((client.clone(), data))
     }
 
     /// The number of connections in the group.
@@ -621,16 +626,13 @@ impl ConsumerGroupState {
     /// `latest` holds the subscriptions that `client` has sent. Each replaces the group's current
     /// subscription to the same topic if [`Self::should_replace`] allows that. Subscriptions to
     /// topics that are missing from `latest` are removed.
-    ///
-    /// Returns `(have_topics_changed, has_stored_all)`: whether the set of subscribed topics has
-    /// changed, and whether `memory` had room for all subscriptions.
     fn update_subscriptions(
         &mut self,
         group: &str,
         client: &ClientChannelInfo,
         latest: &[SubscriptionData],
         memory: &SharedLimit,
-    ) -> (bool, bool) {
+    ) -> SubscriptionUpdateOutcome {
         let mut have_topics_changed = false;
         let mut has_stored_all = true;
         let last_connection = self.last_reporting_connection(client);
@@ -661,6 +663,7 @@ impl ConsumerGroupState {
             have_topics_changed |= is_stored && is_new_topic;
         }
 
+        // Remove the subscriptions to topics that the heartbeat no longer lists.
         let latest_topics: HashSet<&String> = latest.iter().map(|data| &data.topic).collect();
         self.subscriptions.retain(|topic, _| {
             let keep = latest_topics.contains(topic);
@@ -672,7 +675,10 @@ impl ConsumerGroupState {
         });
 
         log.finish();
-        (have_topics_changed, has_stored_all)
+        SubscriptionUpdateOutcome {
+            have_topics_changed,
+            has_stored_all,
+        }
     }
 
     /// Records the client `info` as the sender of the group's subscription to `data.topic`, if that
@@ -731,6 +737,14 @@ impl ConsumerGroupState {
         self.subscriptions.insert(data.topic.clone(), subscription);
         true
     }
+}
+
+/// The result of applying the subscriptions of one heartbeat to a group.
+struct SubscriptionUpdateOutcome {
+    /// Whether the set of subscribed topics has changed.
+    have_topics_changed: bool,
+    /// Whether the memory budget had room for all subscriptions.
+    has_stored_all: bool,
 }
 
 /// Logs the changes that one heartbeat makes to the subscriptions of a group. Changes beyond

@@ -61,7 +61,8 @@ impl ForcedRebalanceTable {
         true
     }
 
-    /// When [`Self::hides_members`] was first true for this group.
+    /// When a client was first given an empty member list for this group; see
+    /// [`Self::hides_members`].
     pub fn first_empty_list_at(&self, group: &str) -> Option<Instant> {
         *self.revocation_start_by_group.lock().get(group)?
     }

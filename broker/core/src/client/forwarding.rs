@@ -22,7 +22,8 @@ pub struct RequestForwardingState {
     activity: Mutex<ForwardingActivity>,
     is_closed: watch::Sender<bool>,
     has_no_successor_master: AtomicBool,
-    /// Counts the links to the master that are open for the clients of ordinary users.
+    /// Counts the connections to the master that this broker has opened to forward the requests of
+    /// ordinary users.
     pub master_links: SharedLimit,
 }
 

@@ -160,7 +160,7 @@ impl ClientRegistrationMemoryTracker {
     }
 
     /// Charges `registrations` to the connection. If that would exceed the connection's limit, the
-    /// broker's limit or the user's share of it, charges none of them and returns false.
+    /// broker's limit or the user's share, charges none of them and returns false.
     ///
     /// The estimated size of a registration is the fixed overhead `ENTRY_BYTES`, twice the length
     /// of its name, and the extra bytes with which it is paired in `registrations`.

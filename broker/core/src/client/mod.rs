@@ -61,8 +61,8 @@ pub trait GrpcClientSession: Send + Sync {
     fn check_transaction(&self, record: &[u8]) -> bool;
 
     /// Whether a transaction check for a message of `message_bytes` can be queued now. Returns
-    /// false, among other cases, if the client has not yet read `max_unsent_bytes` or more of
-    /// earlier checks.
+    /// false, for example, if at least `max_unsent_bytes` of earlier checks are still unread by the
+    /// client.
     fn has_room_for_check(&self, message_bytes: usize, max_unsent_bytes: usize) -> bool;
 
     /// Notifies the consumer, if it is reachable, that another consumer has taken over

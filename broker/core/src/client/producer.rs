@@ -54,7 +54,7 @@ impl ProducerManager {
             tracing::info!(group, client = %info.client_id, peer = %info.peer, "a producer joined");
         }
 
-        // Another user must not take over a client id that is in use.
+        // Route replies for this client id to this connection, unless another user owns the id.
         let owner = tables
             .owners_by_client_id
             .entry(Arc::clone(&info.client_id))

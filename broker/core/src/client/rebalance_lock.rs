@@ -33,7 +33,7 @@ const MAX_LOCKS_PER_GROUP: usize = 65_536;
 const MAX_NAME_BYTES: usize = 2048;
 /// The estimated overhead of a lock, excluding its names.
 const LOCK_BYTES: usize = 192;
-/// The number of expired locks that are deleted while the table's mutex is held once.
+/// The table's mutex is released each time this many expired locks have been deleted.
 const EXPIRY_SLICE_LOCKS: usize = 4_096;
 
 #[derive(Debug)]
@@ -181,8 +181,8 @@ impl RebalanceLockManager {
         locked_queues
     }
 
-    /// Estimates the size of the locks that [`Self::try_lock_batch`] would grant anew, in bytes.
-    /// Renewals, and queues that other clients hold, do not count.
+    /// Estimates how many bytes the new locks would take if [`Self::try_lock_batch`] were called
+    /// for these queues. Renewals, and queues that other clients hold, do not count.
     pub fn new_lock_bytes<'q>(
         &self,
         group: &str,

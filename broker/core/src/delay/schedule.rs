@@ -50,7 +50,8 @@ const CLOCK_ROLLBACK_TOLERANCE_MS: i64 = 1_000;
 /// How long shutdown or retention waits for delivered messages to be flushed. If the wait times
 /// out, shutdown does not save the new delay offsets, and retention does not delete the segment.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
-/// The polling interval while a checkpoint waits for the log to be flushed.
+/// The polling interval while a *checkpoint* (a copy of the offsets that is about to be saved)
+/// waits for the log to be flushed.
 const CHECKPOINT_POLL_MS: i64 = 50;
 
 /// The delays of the levels, beginning with level 1.
@@ -135,7 +136,7 @@ struct LevelProgress {
     version: DataVersion,
     /// The log position at which the last delivered message ends.
     delivered_end_phy_offset: u64,
-    /// Whether the delay offsets have changed since the last checkpoint was taken.
+    /// Whether the delay offsets have changed since they were last copied to `pending_checkpoint`.
     dirty: bool,
     /// Whether the offsets came from the state log and have not been saved to the file yet.
     is_only_in_state_log: bool,
@@ -174,13 +175,13 @@ struct WorkerState {
     /// skipped while its first message is not due, or during the back-off after a failure.
     idle_period_by_level: BTreeMap<i32, Range<i64>>,
     clock_rollbacks: BTreeMap<i32, DelayLevelClockRollback>,
-    /// When the next checkpoint is taken, on the monotonic clock.
+    /// When the offsets are next copied for saving, on the monotonic clock.
     next_persist_at: Option<Duration>,
     /// The value of [`ScheduleMessageService::expiring_below_phy_offset`] in the previous step.
     expiring_below_phy_offset: u64,
 }
 
-/// What is known about the first message that remains in a delay level.
+/// The status of the first message that remains in a delay level.
 #[derive(Debug, Clone, Copy)]
 enum NextLevelMessage {
     /// The message is not due before this wall-clock time.
@@ -512,7 +513,8 @@ impl ScheduleMessageService {
         (1..=highest_level).filter_map(backlog_of).collect()
     }
 
-    /// If the offsets have changed, captures the confirmed offsets as the pending checkpoint.
+    /// If the offsets have changed, copies the confirmed offsets to the *pending checkpoint*, which
+    /// is saved once its deliveries are flushed.
     fn take_checkpoint(&self) {
         let mut progress = self.progress.lock();
         if progress.dirty {

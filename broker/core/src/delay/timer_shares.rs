@@ -16,9 +16,9 @@ use runtime::sync::Mutex;
 
 use super::schedule::DelayLevels;
 
-/// The length of the windows of due times.
+/// Due times are grouped into *windows* of this length.
 const WINDOW_MS: i64 = 30_000;
-/// The total size of one user's messages that are due in one window.
+/// The maximum total size of one user's messages that are due in one window.
 const MAX_BYTES_PER_WINDOW: u64 = 4 << 30;
 /// A message counts as at least this size, which limits the number of small messages.
 const MIN_MESSAGE_BYTES: u64 = 1 << 10;
@@ -33,14 +33,14 @@ pub struct ScheduledRecord {
     pub due_ms: i64,
     /// The size of the body and the properties.
     pub bytes: usize,
-    /// Whether the record recalls a message. Recalls may use a second share, so that a user who has
-    /// filled a window can still cancel its messages.
+    /// Whether the record recalls a message. Recalls have an extra allowance, so that a user who
+    /// has filled a window can still cancel its messages.
     pub is_recall: bool,
 }
 
 impl ScheduledRecord {
-    /// Describes a message of `bytes` that is stored at `now_ms` and requests `delay_level`. Returns
-    /// `None` if that level does not delay the message.
+    /// Describes a message whose size is `bytes`, and that is stored at `now_ms` and requests
+    /// `delay_level`. Returns `None` if that level does not delay the message.
     pub fn with_delay_level(
         levels: &DelayLevels,
         delay_level: i32,
@@ -61,7 +61,8 @@ pub struct TimerShares(Mutex<TimerUsage>);
 
 struct TimerUsage {
     bytes_per_window: u64,
-    /// For each user who has ever scheduled a message, the bytes by the number of their window.
+    /// For each user who has ever scheduled a message, maps a window's number to the total size of
+    /// the user's messages that are due in that window.
     windows_by_user: HashMap<Arc<str>, BTreeMap<i64, u64>>,
 }
 
@@ -80,8 +81,8 @@ impl TimerShares {
         self.0.lock().bytes_per_window = bytes;
     }
 
-    /// Whether `user` may add `record`. The only user of timers delays nobody else, and is
-    /// therefore not limited.
+    /// Whether `user` may add `record`. A user is not limited while no other user has used timers,
+    /// because there is nobody else to delay.
     pub fn has_room(&self, user: &str, record: ScheduledRecord) -> bool {
         let usage = self.0.lock();
         let Some(windows) = usage.windows_by_user.get(user) else {

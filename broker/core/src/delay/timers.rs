@@ -335,8 +335,7 @@ impl TimerMessageService {
         }
 
         // A rebuild of the index changes both the index and the progress while it holds the index
-        // lock. So take that lock before reading the progress, to get a progress that matches the
-        // index.
+        // lock. So take that lock before reading the progress, so that the two match.
         let index = self.index.lock();
         let progress = *self.progress.lock();
 
@@ -586,7 +585,7 @@ impl TimerMessageService {
                 progress,
             ),
             None => {
-                // There is no progress of this broker to resume from: either the store is new, or
+                // This broker has no saved progress to resume from: either the store is new, or
                 // Apache's broker was its last user. Import the waiting messages from the *timer
                 // wheel*, which is Apache's equivalent of the index.
                 let earliest_read_time_ms = i64::MIN;
@@ -997,11 +996,11 @@ impl TimerMessageService {
         work: &mut TimerWorkerState,
         delivered_progress: TimerDeliveryProgress,
     ) -> Result<(), DueMessageDeliveryError> {
-        // Indexing resumes at the `queue_offset` of the progress, so the new progress must have
-        // offset 0. But a progress counts only the records below its `queue_offset` as delivered,
-        // so the new progress forgets the deliveries. Remember them in `inherited_progress`:
-        // indexing skips the records that this field counts as delivered. If the field is already
-        // set (it differs from the default), keep its value.
+        // Indexing resumes at `progress.queue_offset`, so that offset must be reset to 0. But only
+        // the records below that offset count as delivered, so the reset forgets all deliveries.
+        //
+        // Remember the deliveries in `inherited_progress`, unless that field is already set (it
+        // differs from the default). Indexing skips the records that the field counts as delivered.
         if work.inherited_progress == TimerDeliveryProgress::default() {
             work.inherited_progress = delivered_progress;
         }
@@ -1575,7 +1574,8 @@ impl TimerMessageService {
         properties
     }
 
-    /// Saves how far the delivery of timer messages has come. This progress passes three stages:
+    /// Saves how far the delivery of timer messages has come. This progress passes through three
+    /// stages:
     ///
     /// 1. It is *confirmed* once the messages that it counts as delivered are visible to consumers.
     /// 2. Confirmed progress is *written* to its file at once.
@@ -1679,7 +1679,7 @@ impl TimerMessageService {
         let location_at = |offset| -> Result<_, ReadError> {
             let min_offset = self.store.min_offset(TIMER_TOPIC, TIMER_QUEUE_ID);
             let location = self.timer_record_location(offset)?;
-            Ok(location.filter(|_| offset >= min_offset))
+            Ok(if offset >= min_offset { location } else { None })
         };
 
         // The wheel gets only the timer topic's records before `progress.queue_offset`. Apache's
@@ -1797,8 +1797,9 @@ fn resume_offset(checkpoint: &TimerCheckpoint) -> i64 {
     }
 }
 
-/// Identifies a timer message by a digest of its real topic and its `UNIQ_KEY`. A client chooses the
-/// length of that key, and the keys of a whole slot are in memory together.
+/// Identifies a timer message by a digest of its real topic and its `UNIQ_KEY`. The digest bounds
+/// the memory use: clients choose the length of `UNIQ_KEY`, and the keys of a whole slot are in
+/// memory at once.
 #[derive(PartialEq, Eq, Hash)]
 struct TimerMessageKey([u8; 16]);
 

@@ -295,7 +295,7 @@ impl LiteClientState {
             .map(|name| &**name)
     }
 
-    /// The number of [`Self::tracked_topics`].
+    /// The number of lite topics to which the client subscribes, or from which it was evicted.
     fn tracked_topic_count(&self) -> usize {
         self.subscribed_topics.len() + self.evicted_topics.len()
     }
@@ -429,13 +429,16 @@ impl TableInner {
         })
     }
 
-    /// The clients whose keys do not sort before `start`, in ascending order.
+    /// The clients whose keys sort at or after `start`, in ascending order.
     fn clients_from<'a>(
         &'a self,
         start: LiteClientKey<'a>,
     ) -> impl Iterator<Item = (LiteClientKey<'a>, &'a LiteClientState)> {
         let from = |name: &'a str| (Bound::Included(name), Bound::Unbounded);
 
+        // The clients are nested by parent topic, group and client id. `start` bounds the groups
+        // only within its own parent topic, and the client ids only within its own group.
+        // Everywhere else, the bound is the empty name, which excludes nothing.
         let parents = self
             .groups_by_parent_topic
             .range::<str, _>(from(start.parent_topic));
@@ -461,13 +464,16 @@ impl TableInner {
         })
     }
 
-    /// Does one slice of [`LiteSubscriptionTable::remove_clients`], beginning at the client `start`.
-    /// Returns the client at which the next slice begins, or `None` if no client is left.
+    /// Removes the clients for which `is_gone` returns true, from the client `start` on. Stops
+    /// after a *slice* of about [`REMOVAL_SLICE_ENTRIES`] clients and subscriptions. Returns the
+    /// client at which the next slice begins, or `None` if no client is left.
     fn remove_slice(
         &mut self,
         start: LiteClientKey<'_>,
         is_gone: impl Fn(LiteClientKey<'_>, &LiteClientState) -> bool,
     ) -> Option<OwnedLiteClientKey> {
+        // Collect the clients to remove. Each visited client counts toward the size of the slice,
+        // and so does each lite topic of a removed client.
         let mut rows = Vec::new();
         let mut removed_keys = Vec::new();
         let mut entry_count = 0;
@@ -488,6 +494,7 @@ impl TableInner {
             }
         }
 
+        // End the subscriptions first, because only a client without lite topics can be removed.
         self.apply_and_queue_for_log(rows);
         for key in &removed_keys {
             self.remove_client_if_empty(key.into());
@@ -807,8 +814,8 @@ impl TableInner {
             return Err(LiteQuotaExceeded::Broker(rules.broker_quota));
         }
 
-        // An authenticated user has a further limit. Of the broker quota, take the part that the
-        // other users leave free. This user may hold only a share of that part.
+        // An authenticated user has a further limit. The user may hold only a share of what the
+        // other users leave free of the broker quota.
         if let Some(user) = rules.user {
             let user_subscriptions = self.usage_by_user.subscriptions(user);
             let other_subscriptions = self.subscription_count.saturating_sub(user_subscriptions);

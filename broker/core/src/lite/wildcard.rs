@@ -12,28 +12,32 @@ use super::{LiteSubscriptionTable, ReadyLiteTopics, TableInner, waiting_name};
 use crate::longpolling::PullRequestHoldService;
 
 /// The capacity of a wildcard group's ready list. It is enough for eight full responses, and takes
-/// about 30 KiB. Without it, the lists would grow with the product of groups and lite topics.
+/// about 30 KiB. Without this limit, the lists would grow with the product of groups and lite
+/// topics.
 pub(super) const MAX_READY_TOPICS: usize = 256;
-/// The length of the list from which only a scan adds further lite topics.
+/// Once a ready list has this length, only a scan may add further lite topics.
 const UNRESERVED_TOPICS: usize = MAX_READY_TOPICS / 2;
-/// The number of lite topics that a scan reads at once. A step ends when it has found this many. It
-/// therefore finds less than two pages, which fit into the reserved part of the list.
+/// The number of lite topics that a scan reads at once. A step of the scan ends once it has found
+/// this many lite topics with a backlog. So a step finds fewer than twice this number, and they all
+/// fit into the reserved part of the list.
 const SCAN_PAGE_TOPICS: usize = (MAX_READY_TOPICS - UNRESERVED_TOPICS) / 2;
 
 /// The ready list that the clients of a wildcard group share.
 #[derive(Debug, Default)]
 pub(super) struct WildcardReadyLiteTopics {
     pub(super) ready: ReadyLiteTopics,
-    /// Whether a scan has begun since the list was created or last left out a lite topic.
+    /// False while a new scan is needed. That is the case for a new list, and after a scan was
+    /// requested, for example because a lite topic did not fit.
     has_begun_scan: bool,
     /// Where the unfinished scan continues, if there is one.
     scan_cursor: Option<usize>,
-    /// Alive while a thread runs a step of the scan.
+    /// A weak reference to the claim that a thread holds while it runs a step of the scan.
     running_step: Weak<()>,
 }
 
 impl WildcardReadyLiteTopics {
-    /// Adds a lite topic, or leaves it to a scan. Returns whether there is new work for a pop.
+    /// Adds a lite topic to the list, or requests a scan if the list has no room. Returns whether
+    /// there is new work for a pop.
     pub(super) fn mark_ready(&mut self, name: &str) -> bool {
         if self.ready.contains(name) {
             return false;
@@ -47,7 +51,7 @@ impl WildcardReadyLiteTopics {
         is_new_request
     }
 
-    /// Requests a complete scan. It begins after the unfinished one, if there is one.
+    /// Requests a complete scan. If a scan is in progress, the new scan begins after it.
     pub(super) fn request_scan(&mut self) {
         self.has_begun_scan = false;
     }
@@ -112,8 +116,8 @@ impl LiteSubscriptionTable {
     /// Runs the next step of a wildcard group's scan for lite topics with a backlog, if it is due.
     ///
     /// `read_page` gets a cursor, which is 0 for the first page, and the number of lite topics to
-    /// examine. It returns those in which the group has a backlog, and the cursor of the next page.
-    /// It is called without the table's lock.
+    /// examine. It returns the examined topics in which the group has a backlog, and the cursor of
+    /// the next page. It is called without the table's lock.
     pub fn continue_scan(
         &self,
         parent: &str,
@@ -121,6 +125,7 @@ impl LiteSubscriptionTable {
         suspended_polls: &PullRequestHoldService,
         mut read_page: impl FnMut(usize, usize) -> (Vec<Arc<str>>, Option<usize>),
     ) {
+        // Claim the step, so that no other thread runs one at the same time.
         let step = self
             .table
             .lock()
@@ -130,6 +135,7 @@ impl LiteSubscriptionTable {
             return;
         };
 
+        // Read pages without the lock, until enough lite topics are found or the scan is complete.
         let mut names = Vec::new();
         let mut next_cursor = Some(first_cursor);
         while let Some(cursor) = next_cursor
@@ -140,6 +146,7 @@ impl LiteSubscriptionTable {
             next_cursor = cursor_after_page;
         }
 
+        // Add the lite topics to the ready list, unless the list has been dropped in the meantime.
         let mut table = self.table.lock();
         let Some(wildcard) = table.wildcard_mut(parent, group) else {
             return;

@@ -68,13 +68,13 @@ const POP_COUNT_UNIT: usize = 1 << 32;
 /// is this constant plus the number of waiting pulls.
 const MAX_STALE_ENTRIES: usize = 1024;
 
-/// The work that the thread that writes the log may do for one batch of new messages, in the steps
-/// of a [`StepBudget`]. Pulls, pop requests and lite topics each get a budget of this size. This
-/// many steps take a few milliseconds at most.
+/// Limits the work that the log-writing thread does for one batch of new messages. The unit is the
+/// step of a [`StepBudget`]. Pulls, pop requests and lite topics each get a budget of this size.
+/// This many steps take a few milliseconds at most.
 pub const ARRIVAL_STEPS: usize = 1 << 20;
-/// The steps for comparing a poll with a message, without the evaluation of a property filter.
+/// The cost of comparing a poll with a message, in steps. Evaluating a property filter costs extra.
 pub(crate) const VISIT_STEPS: usize = 16;
-/// The steps for waking the task of a pop request.
+/// The cost of waking the task of a pop request, in steps.
 pub(crate) const WAKE_STEPS: usize = 512;
 /// The maximum number of polls that are answered, woken or removed in one go on a thread that also
 /// serves producers.
@@ -271,10 +271,11 @@ impl PullRequestHoldService {
     /// Suspends a pull until a matching message arrives or `deadline` passes. Returns `None` if the
     /// pull was suspended.
     ///
-    /// If the pull's queue has received new messages since it was read, or if the connection has
-    /// closed, the pull is not suspended. The same is true if `max_pulls` pulls are already
-    /// waiting, or if the pull's user has used up its share of `max_pulls`, which is at most
-    /// `user_cap`. In all these cases, the request is handed back as `Some(request)`.
+    /// Hands the request back instead in any of these cases:
+    /// - The pull's queue has received new messages since it was read.
+    /// - The connection has closed.
+    /// - `max_pulls` pulls are already waiting.
+    /// - The pull's user has used up its share of `max_pulls`. That share is at most `user_cap`.
     pub fn hold(
         &self,
         connection: &Arc<Connection>,
@@ -372,6 +373,8 @@ impl PullRequestHoldService {
                 continue;
             }
 
+            // Take out the pulls that may match. Each other pull keeps waiting, and skips the
+            // message.
             let matching = pulls.extract_if(.., |_, pull| {
                 let is_match = pull.request.may_match(store, arrival, &comparison_budget);
                 if !is_match {

@@ -25,7 +25,7 @@ const MAX_POPS_PER_GROUP: usize = 1_024;
 /// Limit of all waiting pops (upstream `maxPopPollingSize`). Each user gets a share of it.
 pub(super) const MAX_POPS_TOTAL: usize = 100_000;
 
-/// What a pop waits for.
+/// Describes the messages for which a pop request waits.
 #[derive(Clone, Debug)]
 pub struct SuspendedPopCriteria {
     /// The consumer group.
@@ -234,8 +234,8 @@ impl Drop for SuspendedPopGuard<'_> {
 
 impl PullRequestHoldService {
     /// Registers a pop request that will wait for messages. Returns `None` if too many pops are
-    /// already waiting, or if the request's user has used up its share of that limit, which is at
-    /// most `user_cap`.
+    /// already waiting, in the group or in total. Also returns `None` if the request's user has
+    /// used up its share of the total. That share is at most `user_cap`.
     ///
     /// The caller must look for messages *after* this call, and only then wait on the returned
     /// guard. That way, each new message is either found by the caller or wakes the caller up.

@@ -13,8 +13,8 @@ use super::{SLICE_POLLS, SuspendedPull, SuspendedPullsById};
 #[must_use]
 pub struct WokenPulls {
     pulls: VecDeque<Box<SuspendedPull>>,
-    /// The pulls of queues whose pulls were all woken, in one list per queue. Moving a whole list
-    /// takes constant time.
+    /// If all pulls of a queue are woken, the queue's whole list is moved here, which takes
+    /// constant time.
     lists: Vec<SuspendedPullsById>,
     count: usize,
     has_expensive_pulls: bool,
@@ -85,8 +85,8 @@ impl WokenPullQueue {
     }
 }
 
-/// Yields the pulls of a [`WokenPullQueue`] until the queue is empty. The users take turns, so a
-/// pull does not wait for all pulls of another user.
+/// Yields the pulls of a [`WokenPullQueue`] until the queue is empty. The users take turns, so that
+/// one user's many pulls do not hold up those of other users.
 pub struct WokenPullDrain {
     /// `None` once this drain has found the queue empty.
     inbox: Option<Arc<Mutex<WokenPullInbox>>>,

@@ -1,7 +1,7 @@
 //! Each user's share of the tables that grow through requests, such as topics and consumer offsets.
 //!
-//! The entries of these tables outlive the process, and Apache's file formats have no field for an
-//! owner. The rule therefore needs little history:
+//! The entries of these tables outlive the process, but Apache's file formats have no field for an
+//! owner. So the rule has to work without knowing who added most entries:
 //!
 //! - While less than three quarters of a table's capacity are used, anybody may add entries, and
 //!   the broker does not record who did.
@@ -29,9 +29,10 @@ const FREE_ROOM_DIVISOR: usize = 8;
 const CAPACITY_DIVISOR: usize = 32;
 /// The upper bound on any share. It also bounds how long [`TableShares::release`] holds its lock.
 const MAX_ENTRIES_PER_USER: usize = 10_000;
-/// The number of calls of [`TableShares::release`], which runs every 5 s, for which a deferred entry
-/// stays charged before it appears. That is one hour. The entry may never appear, for example if a
-/// transaction is rolled back.
+/// How long a [deferred](Creation::Deferred) entry stays charged while it has not appeared in its
+/// table. The unit is calls of [`TableShares::release`], which runs every 5 s, so this is one hour.
+/// The charge must expire because the entry may never appear, for example if a transaction is
+/// rolled back.
 const DEFERRED_CHARGE_RELEASES: u32 = 720;
 /// The capacity for retry and dead-letter topics, which have no limit of their own.
 pub(crate) const GROUP_TOPIC_CAPACITY: usize = 4 * MAX_AUTO_CREATED_GROUPS;
@@ -49,8 +50,8 @@ const TOPICS: MemoryPart = MemoryPart::new(32, 8 << 10);
 const GROUP_TOPICS: MemoryPart = MemoryPart::new(24, 6 << 10);
 /// The settings of a consumer group.
 const GROUPS: MemoryPart = MemoryPart::new(8, 1 << 10);
-/// A pair of group and topic with its statistics and the offsets of eight queues, or the pair's
-/// offsets and leases in an extra block of queues.
+/// A pair of group and topic with its statistics and the offsets of eight queues. Each extra block
+/// of the pair's queues, with its offsets and leases, counts as another entry.
 const OFFSETS: MemoryPart = MemoryPart::new(32, 4 << 10);
 /// A light queue or lite topic.
 const LIGHT_QUEUES: MemoryPart = MemoryPart::new(16, 512);
@@ -80,7 +81,7 @@ pub(crate) struct TableUsage {
     pub(crate) exempt_entries: usize,
 }
 
-/// When an admitted entry appears in its table.
+/// The time at which an admitted entry will appear in its table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Creation {
     /// While the request is served.
@@ -90,8 +91,8 @@ pub enum Creation {
     Deferred,
 }
 
-/// The entries that are charged to one user, by name. The value is the number of calls of
-/// [`TableShares::release`] for which the charge is kept although the entry has not appeared yet.
+/// The entries that are charged to one user, by name. The value is a countdown for an entry that
+/// has not appeared yet: the charge survives this many further calls of [`TableShares::release`].
 type Charges = HashMap<Box<str>, u32>;
 
 #[derive(Debug, Default)]
@@ -148,8 +149,8 @@ impl TableShares {
         usage.entries >= self.crowded_size(usage)
     }
 
-    /// Lets `user` add the entries `names`, which are distinct and which the table does not have yet.
-    /// If the user has no room for all of them, it is charged for none.
+    /// Lets `user` add the entries `names`, which must be distinct and new to the table. Fails, and
+    /// charges nothing, if they do not all fit into the user's share.
     pub(crate) fn admit(
         &self,
         user: &str,
@@ -186,6 +187,7 @@ impl TableShares {
         creation: Creation,
         usage: TableUsage,
     ) -> Result<(), ShareUsedUp> {
+        // Check all names before charging any. A name that is already charged needs no more room.
         let mut held_count = charges.len();
         let mut admitted_names = Vec::new();
         for name in names {
@@ -201,6 +203,7 @@ impl TableShares {
             admitted_names.push(name);
         }
 
+        // All names fit, so charge them. A deferred entry gets time to appear in the table.
         for name in admitted_names {
             let releases_left = charges.entry(name.as_ref().into()).or_default();
             if creation == Creation::Deferred {
@@ -210,7 +213,8 @@ impl TableShares {
         Ok(())
     }
 
-    /// How many entries may be charged to a user who has `held` charges now.
+    /// The maximum number of entries that may be charged to a user, given that `held` entries are
+    /// charged to that user now.
     fn share(&self, usage: TableUsage, held: usize) -> usize {
         let counted_entries = usage.entries.saturating_sub(usage.exempt_entries);
         let room = usage

@@ -207,8 +207,9 @@ impl BrokerNode {
     /// A new client for forwarding client requests to other brokers. It signs like
     /// [`Self::client`], and reserves `memory` for a large response before reading it.
     ///
-    /// Its unsent output consists of requests, so it is charged to the pool for requests. If the
-    /// other broker does not read them, this broker therefore stops reading large requests, too.
+    /// The client's unsent output consists of requests, so that output is charged to the memory
+    /// pool for requests. As a result, if the other broker stops reading, this broker stops reading
+    /// large requests too.
     pub fn forwarding_client(&self, memory: &MemoryBudget) -> RemotingClient {
         let mut config = self.client_config();
         let limits = &mut config.connection_limits;
@@ -315,7 +316,7 @@ impl BrokerNode {
         self.not_serving_reason.lock().clone()
     }
 
-    /// Sets the reason that [`Self::catch_up_reason`] returns.
+    /// Sets or clears the reason why this master does not serve requests yet.
     pub fn set_catch_up_reason(&self, reason: Option<String>) {
         *self.not_serving_reason.lock() = reason;
     }
@@ -325,7 +326,7 @@ impl BrokerNode {
         self.accepts_slaves.load(Ordering::Acquire)
     }
 
-    /// Sets what [`Self::accepts_slaves`] returns.
+    /// Sets whether slaves may connect while this master does not serve requests yet.
     pub fn allow_slaves(&self, is_allowed: bool) {
         self.accepts_slaves.store(is_allowed, Ordering::Release);
     }

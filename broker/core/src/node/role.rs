@@ -10,7 +10,7 @@ use tokio::sync::watch;
 
 use crate::service::ServiceWakeupSignal;
 
-/// Who decides which broker of a group is its master.
+/// How the master of a broker group is chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReplicationMode {
     /// The configuration fixes the roles (`brokerRole`).

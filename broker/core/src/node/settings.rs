@@ -590,7 +590,7 @@ impl fmt::Display for AdvertisedHost {
 pub struct BrokerSettings {
     /// The configuration values as they were set, without derived values.
     pub raw_config: BrokerConfig,
-    /// Who decides which broker is master.
+    /// How the master of the broker's group is chosen.
     pub replication_mode: ReplicationMode,
     /// The dledger group, if the broker is a member of one.
     pub dledger: Option<DLedgerConfig>,
@@ -617,7 +617,7 @@ pub struct BrokerSettings {
     /// How long a stopping broker keeps serving pulls after it has unregistered from the name
     /// servers.
     pub shutdown_drain: Duration,
-    /// How long a master that stops waits for its slaves.
+    /// How long a stopping master waits for its slaves.
     pub shutdown_grace_period: Duration,
     /// `electionTimeoutMs`.
     pub election_timeout: ElectionTimeout,

@@ -609,7 +609,8 @@ impl BrokerStatsManager {
         self.items.read().get(name)?.get(key).cloned()
     }
 
-    /// Like [`Self::item_or_insert`], but inserts no more than [`MAX_GROUP_ITEMS`] items.
+    /// Returns the item for a pair of topic and group, and inserts it if it is missing. Returns
+    /// `None` if a new item would exceed [`MAX_GROUP_ITEMS`].
     fn group_item(&self, name: &'static str, key: &str) -> Option<Arc<StatsItem>> {
         let item_count = self.items.read().get(name).map_or(0, HashMap::len);
         if item_count >= MAX_GROUP_ITEMS {

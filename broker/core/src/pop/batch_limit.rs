@@ -1,6 +1,7 @@
 //! Limits the popped batches that have not been acknowledged yet, in total and for each user. The
-//! batches are counted only periodically, so consumers can exceed the limit between two counts.
-//! Batches that are split off need no new messages, so they are deducted from a share at once.
+//! batches are counted only periodically, so consumers can exceed the limit between two counts. A
+//! consumer can also create a batch without popping, by *splitting* a message off its batch. Each
+//! split is deducted from the user's share at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -101,10 +102,12 @@ impl PopBatchLimit {
         self.0.write().user_cap = user_cap;
     }
 
-    /// Decides from the latest `counts` who may pop. Warns when the limit or a user's share is
-    /// first exceeded.
+    /// Decides which users may pop, based on the latest `counts`. Warns when the limit or a user's
+    /// share is first exceeded.
     pub fn update(&self, counts: &PopBatchCounts) {
         let mut state = self.0.write();
+
+        // Check the limit for all users together.
         let is_full = counts.total > state.max_batches;
         if is_full && !state.is_full {
             tracing::warn!(
@@ -116,6 +119,7 @@ impl PopBatchLimit {
         state.new_user_share = user_share(state.max_batches, counts.total);
         state.splits_left_by_user.clear();
 
+        // Check each user's share. A user who was already over its share gets no second warning.
         let previous_users = std::mem::take(&mut state.users_over_share);
         for (user, &batches) in &counts.by_user {
             let share = user_share(state.max_batches, counts.total - batches).min(state.user_cap);

@@ -142,17 +142,17 @@ pub struct GroupTopicPopLeasesInner {
     /// The quota of the user who sent the latest pop request. Retries and dead letters are charged
     /// to it.
     pub retry_quota: Option<Arc<QuotaLimiter>>,
-    /// The user whose share of the [`PopBatchLimit`] these leases count toward. The log does not
-    /// record the user, so a new master learns it only from the next pop request.
+    /// The user to whom these leases are charged in the [`PopBatchLimit`]. The log does not record
+    /// the user, so a new master learns it only from the next pop request.
     pub user: Option<Arc<str>>,
     /// Set when this entry has been removed from the [`PopLeaseTable`].
     is_closed: bool,
 }
 
 impl GroupTopicPopLeasesInner {
-    /// Counts these leases toward the share of `user`, who is about to pop, and their retries toward
-    /// that user's `quota`. If several users consume in one group, the leases count for the one who
-    /// has popped last.
+    /// Charges these leases to `user`, who is about to pop. Their retries are charged to that
+    /// user's `quota`. If several users consume in one group, the user who has popped last is
+    /// charged.
     pub fn charge_to(&mut self, user: Option<&Arc<str>>, quota: Option<&Arc<QuotaLimiter>>) {
         self.retry_quota = quota.cloned();
         if user.is_some() && self.user.as_ref() != user {
@@ -160,7 +160,8 @@ impl GroupTopicPopLeasesInner {
         }
     }
 
-    /// Whether [`QueuePopLeases::is_idle`] holds for all queues.
+    /// Whether all queues are [idle](QueuePopLeases::is_idle): no message is on lease, and all
+    /// copies in other topics are durable.
     pub fn is_idle(&self) -> bool {
         self.queues.values().all(QueuePopLeases::is_idle)
     }
@@ -292,7 +293,7 @@ pub struct PopLeaseTable {
     batches_awaiting_reconnect: Mutex<BatchesByHolder>,
     /// Decides who may lease further batches.
     pub batch_limit: PopBatchLimit,
-    /// The state of [`Self::next_random`].
+    /// The state of the random number generator in [`Self::next_random`].
     rng_state: AtomicU64,
     revive_timer: Mutex<PopReviveWakeupTimer>,
     signal: Arc<ServiceWakeupSignal>,

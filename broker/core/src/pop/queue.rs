@@ -20,9 +20,12 @@ use std::num::NonZeroU64;
 /// Maximum number of messages in a batch, as in upstream. Each has one bit in
 /// [`LeasedPopBatch::unacked_bits`].
 pub const MAX_BATCH: usize = 32;
-/// How many batches a search visits. Between a message and the start of its batch, other batches
-/// can begin only for the other messages of that batch, for ordered redeliveries, and for one batch
-/// from which a redelivery has taken messages.
+/// How many batches a search for a message's batch has to visit. Only these other batches can begin
+/// between the start of that batch and the message:
+///
+/// - Batches that hold the other messages of the same batch.
+/// - Batches of ordered redeliveries.
+/// - One batch from which a redelivery has taken messages.
 pub const SEARCHED_BATCHES: usize = 2 * MAX_BATCH + 2;
 /// The maximum number of entries in [`QueuePopLeases::unconfirmed_revives`]. At this limit, a new
 /// entry is merged into the last one.
@@ -183,7 +186,7 @@ pub enum PopLeaseChange {
     },
 }
 
-/// Which messages an ordered queue can deliver to a consumer.
+/// The messages that an ordered queue can deliver to a consumer next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OrderedPopDecision {
     /// New messages, from this offset on.
@@ -295,9 +298,9 @@ impl QueuePopLeases {
             .find_map(|(id, batch)| Some((*id, batch.bit_of_offset(id.start_offset, offset)?)))
     }
 
-    /// The batches that decide what an ordered pop gets. They include all ordered batches, and hold
-    /// the [`MAX_BATCH`] oldest messages on lease. A queue has further batches only if it was also
-    /// consumed without order.
+    /// The first batches of the queue, which are all that an ordered pop has to examine. They
+    /// include every ordered batch, and hold the [`MAX_BATCH`] oldest messages on lease. A queue
+    /// has further batches only if it has also served unordered pops.
     fn first_batches(&self) -> impl Iterator<Item = (&PopBatchId, &LeasedPopBatch)> {
         self.batches.iter().take(SEARCHED_BATCHES)
     }
@@ -412,7 +415,8 @@ impl QueuePopLeases {
         Some((new_id, changes))
     }
 
-    /// Whether this batch was created by [`Self::suspend`].
+    /// Whether this batch is [suspended](Self::suspend), so that its next delivery does not count
+    /// as a new attempt.
     pub fn is_suspended(&self, id: PopBatchId) -> bool {
         self.batches
             .get(&id)
@@ -474,8 +478,9 @@ impl QueuePopLeases {
     /// are acknowledged. Unacknowledged messages are redelivered once all their leases have
     /// expired.
     ///
-    /// While a lease lasts, the queue is blocked, with one exception: a consumer that has missed a
-    /// response repeats its pop with the same `attempt_id`, and gets the same messages again.
+    /// While a lease lasts, the queue is blocked, unless the pop has the same `attempt_id` as the
+    /// leased batch. Such a pop comes from a consumer that has missed the response, and gets the
+    /// same messages again.
     pub fn next_ordered(&self, attempt_id: &str, now: i64) -> OrderedPopDecision {
         if self.batches.is_empty() {
             return OrderedPopDecision::Next(self.next_pop_offset);
@@ -494,9 +499,9 @@ impl QueuePopLeases {
         let mut messages: Vec<(i64, u16)> = self
             .first_batches()
             .flat_map(|(id, batch)| {
-                // The redelivery count grows by one, with two exceptions. First, a lease may still
-                // last, which means that this is a repeated pop. Second, the consumer may have
-                // asked not to count the batch's next delivery (`skips_reconsume_increment`).
+                // The redelivery count grows by one, unless this is a repeated pop (a lease still
+                // lasts), or the consumer has asked not to count the batch's next delivery
+                // (`skips_reconsume_increment`).
                 let counts_as_redelivery = !has_unexpired_lease && !batch.skips_reconsume_increment;
                 let increment = u16::from(counts_as_redelivery);
 

@@ -1,5 +1,6 @@
-//! Limits how fast one ordinary user can write to the audit log. The line of an allowed request must
-//! not be dropped, so the user's next administrative request waits instead.
+//! Limits how fast one ordinary user can write to the audit log. Every allowed request must be
+//! logged, so a user who exceeds the rate does not lose lines. Instead, the user's next
+//! administrative request waits.
 
 use std::collections::HashMap;
 use std::num::NonZeroU64;
@@ -26,15 +27,16 @@ const MIN_DELAY: Duration = Duration::from_millis(100);
 pub struct AuditPacer(Mutex<HashMap<Arc<str>, QuotaRateLimiter>>);
 
 impl AuditPacer {
-    /// Returns how long the next administrative request of `user` must wait before this is called
-    /// again, or `None` if the request may be served now.
+    /// Returns `None` if the next administrative request of `user` may be served now. Otherwise
+    /// returns how long the caller must wait before it asks again.
     pub fn delay(&self, user: &str, now: Duration) -> Option<Duration> {
         let owed_ns = self.0.lock().get(user)?.delay_ns(nanoseconds(now));
         let delay = Duration::from_nanos(owed_ns).checked_sub(BURST)?;
         Some(delay.max(MIN_DELAY))
     }
 
-    /// Charges `user` for the audit record of a request whose resource names have `name_bytes`.
+    /// Charges `user` for the audit line of a request. `name_bytes` is the total length of the
+    /// request's resource names.
     pub fn charge(&self, user: &Arc<str>, name_bytes: usize, now: Duration) {
         let mut limiters = self.0.lock();
         let limiter = limiters

@@ -77,7 +77,7 @@ impl MetadataSyncState {
         self.is_initial_sync.load(Ordering::Acquire)
     }
 
-    /// Sets [`Self::is_initial_copy`].
+    /// Sets whether this replica is still making its [initial copy](Self::is_initial_copy).
     pub fn set_initial_copy(&self, is_initial_copy: bool) {
         self.is_initial_sync
             .store(is_initial_copy, Ordering::Release);

@@ -182,26 +182,38 @@ impl StateLog {
             return Ok(());
         }
 
-        // The closure returns `true` for a deletion that stays pending.
         let mut result = Ok(());
         inner.pending_deletions.retain(|deletion| {
-            let is_durable = deletion
-                .record_end_phy_offset
-                .is_some_and(|end| end <= durable_position);
-            if !is_durable {
-                self.store.request_flush();
-                return true;
+            match self.finish_deletion_if_durable(deletion, durable_position) {
+                Ok(is_finished) => !is_finished,
+                Err(error) => {
+                    result = Err(error);
+                    true
+                }
             }
-
-            self.note_deleted_queues(deletion.deletion_phy_offset);
-            if let Err(error) = self.store.delete_topic(&deletion.topic) {
-                result = Err(error);
-                return true;
-            }
-            self.unblock(&deletion.topic);
-            false
         });
         result
+    }
+
+    /// Removes the queues of a deleted topic, unblocks the topic, and returns true. If the deletion
+    /// has no record that ends by `durable_position`, only requests a flush and returns false.
+    fn finish_deletion_if_durable(
+        &self,
+        deletion: &PendingTopicDeletion,
+        durable_position: u64,
+    ) -> Result<bool, StoreError> {
+        let is_durable = deletion
+            .record_end_phy_offset
+            .is_some_and(|end| end <= durable_position);
+        if !is_durable {
+            self.store.request_flush();
+            return Ok(false);
+        }
+
+        self.note_deleted_queues(deletion.deletion_phy_offset);
+        self.store.delete_topic(&deletion.topic)?;
+        self.unblock(&deletion.topic);
+        Ok(true)
     }
 
     /// Drops the topic deletions that were still pending when this broker stopped writing the state

@@ -1,6 +1,6 @@
 //! Tracks the due delayed messages that a slave has sent to another master while acting for its own
-//! master. If only a part of a batch was sent, the slave's delivery offsets cannot express that
-//! progress.
+//! master. This is needed if only a part of a batch was sent, because the slave's delivery offsets
+//! cannot express such partial progress.
 
 use std::collections::BTreeSet;
 

@@ -14,7 +14,7 @@
 //! The state is *detached* while it is not derived from the log. This is the case before the first
 //! snapshot, and after another program has written one of the broker's JSON files. It is also the
 //! case while a slave copies the state from a master that has no state log, and while a slave acts
-//! as master in its master's place. The next snapshot attaches the state again.
+//! for its absent master. The next snapshot attaches the state again.
 
 mod deletion;
 mod escaped;
@@ -87,8 +87,8 @@ pub struct StateLog {
     /// reset or a new fork. If a snapshot was written after that record, the position lies inside
     /// the snapshot instead. See [`Self::is_stale`].
     last_barrier_phy_offset: AtomicU64,
-    /// The log position of the last topic deletion that removed queues, plus one. 0 if there is no
-    /// such deletion.
+    /// One more than the log position of the last topic deletion that removed queues, or 0 if there
+    /// is no such deletion.
     queues_deleted_below_phy_offset: AtomicU64,
     is_writer: AtomicBool,
     is_state_derived_from_log: AtomicBool,
@@ -130,7 +130,7 @@ struct StateLogInner {
     /// Whether the tables have a change that can be written to the log only as part of a snapshot.
     needs_snapshot: bool,
     delay_progress: DelayProgress,
-    /// The part of `delay_progress` that is in the log.
+    /// The delivery progress as the log has it. `delay_progress` may be ahead of this value.
     logged_delay_progress: DelayProgress,
     /// The last applied record, if that record announces the delivery of a batch of due messages.
     unfinished_delivery_intent: Option<DeliveryIntent>,
@@ -263,12 +263,13 @@ impl StateLog {
         self.deletion_phy_offset_by_topic.read().contains_key(topic)
     }
 
-    /// The number of topics for which [`Self::remembers_deletion`] is true.
+    /// The number of topics whose deletion is still [remembered](Self::remembers_deletion).
     pub(crate) fn remembered_deletion_count(&self) -> usize {
         self.deletion_phy_offset_by_topic.read().len()
     }
 
-    /// Whether [`Self::is_deleted`] is true for any record. Does not block.
+    /// Whether any topic deletion is remembered. If not, [`Self::is_deleted`] is always false. Does
+    /// not block.
     pub fn has_deletions(&self) -> bool {
         !self.deletion_phy_offset_by_topic.read().is_empty()
     }
@@ -344,6 +345,8 @@ impl StateLog {
     /// messages continues. Waits for the repair of a corrupted state record. If a read fails for
     /// another reason, the store is poisoned.
     pub fn begin_writing(&self, prepare: impl FnOnce() -> DelayProgress) {
+        // Apply the rest of the log. If a read fails on a corrupted record, wait for the repair and
+        // try again. If there is no repair to wait for, poison the store.
         let mut inner = loop {
             let wait_count = self.store.repair_wait_count();
             let mut inner = self.inner.lock();
@@ -370,6 +373,7 @@ impl StateLog {
         self.begin_logging_changes(&mut inner);
         self.recover_delivered_messages(&mut inner);
 
+        // Let the caller correct the tables while this broker is not the writer yet.
         inner.delay_progress.merge(&prepare());
         if inner.snapshot_phy_range.is_none() {
             // Treat the progress of timers as logged, so that this progress alone does not trigger
@@ -377,10 +381,12 @@ impl StateLog {
             inner.logged_delay_progress.timers = inner.delay_progress.timers;
         }
 
+        // From here on, this broker is the writer.
         self.master_lease_until_ms
             .store(NO_LEASE, Ordering::Release);
         self.is_writer.store(true, Ordering::Release);
 
+        // If the log may have lost its tail, record a fork before the first new message arrives.
         if self.store.lost_tail().is_some() {
             self.fork_log(&mut inner);
         }
@@ -394,6 +400,7 @@ impl StateLog {
         self.must_reload
             .fetch_or(inner.snapshot_phy_range.is_none(), Ordering::AcqRel);
 
+        // `read_despite_descriptor_shortage` needs a `Result`, so turn a failed read into an error.
         let catch_up = || {
             self.catch_up_or_detach(inner)
                 .then_some(())
@@ -407,7 +414,9 @@ impl StateLog {
             return false;
         }
 
-        // `recover_delivered_messages` needs these records, but cannot wait for their repair.
+        // If a batch of due messages was interrupted, `recover_delivered_messages` will read its
+        // records. That function cannot wait for the repair of a corrupted record, so check here
+        // that the records are readable.
         if inner.snapshot_phy_range.is_some()
             && let Some(intent) = &inner.unfinished_delivery_intent
         {

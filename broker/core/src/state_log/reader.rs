@@ -108,10 +108,9 @@ impl StateLog {
         let start = inner.next_queue_offset;
         inner.next_queue_offset = end;
 
-        // Normally only the new records are searched for a snapshot. The exception is a state that
-        // is detached only because it was loaded from files. Any new record makes that state stale.
-        // But changes can be applied only on top of a snapshot, so the whole log is then searched
-        // for one.
+        // Search only the new records for a snapshot, unless the state is detached merely because
+        // it was loaded from files. Any new record makes such a state stale. Changes can be applied
+        // only on top of a snapshot, so search the whole log in that case.
         let is_attached = inner.snapshot_phy_range.is_some();
         let is_file_state_stale = !is_attached && !inner.is_explicitly_detached && start < end;
         let search_from = if is_file_state_stale { 0 } else { start };

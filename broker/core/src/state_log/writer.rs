@@ -15,7 +15,7 @@ use crate::metadata::topic::STATE_TOPIC;
 
 /// Maximum size of a record's body, unless a single row is larger.
 const MAX_RECORD_BYTES: u64 = 64 * 1024;
-/// A segment has room for at least this many records.
+/// The size of records is limited so that at least this many fit into one log segment.
 const MIN_RECORDS_PER_SEGMENT: u64 = 8;
 /// A new snapshot is due when the changes since the last snapshot exceed both this many bytes and
 /// twice the size of that snapshot. The rule limits how much a broker has to read at startup.
@@ -231,7 +231,8 @@ impl StateLog {
             tracing::warn!(%error, "cannot append a snapshot of offsets and progress");
         }
 
-        // If the state is based on no snapshot, it is detached and needs nothing in `range`.
+        // Without a snapshot, the state is detached, so it does not depend on any record in
+        // `range`.
         let Some(snapshot) = inner.snapshot_phy_range.clone() else {
             return true;
         };

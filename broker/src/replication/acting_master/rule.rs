@@ -10,7 +10,7 @@ const MASTER_RETURN_GRACE: Duration = Duration::from_secs(30);
 /// The addresses of the broker group's registered members, keyed by broker id.
 pub(super) type MemberAddresses = BTreeMap<i64, String>;
 
-/// What a slave knows about its master at one moment. All times come from the monotonic clock.
+/// A snapshot of a slave's knowledge about its master. All times come from the monotonic clock.
 #[derive(Clone, Debug)]
 pub(super) struct SlaveView {
     pub(super) now: Duration,
@@ -19,7 +19,7 @@ pub(super) struct SlaveView {
     pub(super) is_acting_master_enabled: bool,
     /// Whether a name server reports a master, or a master has responded on an open connection.
     pub(super) has_master: bool,
-    /// When a returning master asked this slave to stop acting for it.
+    /// The time at which a returning master asked this slave to stop acting for it.
     pub(super) master_returned_at: Option<Duration>,
     /// How long the master must be gone before a slave acts for it
     /// (`brokerNotActiveTimeoutMillis`).

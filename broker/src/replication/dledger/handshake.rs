@@ -40,8 +40,8 @@ pub struct RaftHandshakeMemberInfo {
     pub sync_flush: bool,
 }
 
-/// What a connection is for. Log entries can take a long time to transmit, so small messages have a
-/// connection of their own and do not queue behind the entries.
+/// The purpose of a connection. Log entries can take a long time to transmit, so small messages
+/// have a connection of their own and do not queue behind the entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum RaftChannelKind {
     /// Messages without frames: heartbeats, votes and responses.

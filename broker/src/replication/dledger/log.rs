@@ -59,7 +59,8 @@ pub struct RaftCommitLog {
     /// The index and the end position of each entry that was not persisted at the last check, in
     /// ascending order.
     unpersisted_ends_by_index: VecDeque<(u64, u64)>,
-    /// When the member last waited for room in the store. `None` while there is room.
+    /// The time at which the member last waited in vain for room in the store. `None` while there
+    /// is room.
     capacity_backoff_started_at: Option<Instant>,
     read_error_throttle: RefCell<LogThrottle>,
     /// See [`Self::retry_while`].
@@ -85,9 +86,9 @@ impl RaftCommitLog {
         })
     }
 
-    /// Makes a truncation repeat itself after a temporary error as long as `condition` is true,
-    /// because an error would stop the member until the broker is restarted. The member sends
-    /// nothing while it waits.
+    /// Sets the condition under which a truncation is retried after a temporary error. Retrying is
+    /// better than failing, because an error stops the member until the broker is restarted. The
+    /// member sends nothing while it waits.
     pub fn retry_while(mut self, condition: impl Fn() -> bool + Send + 'static) -> Self {
         self.should_retry = Box::new(condition);
         self
@@ -254,7 +255,7 @@ impl RaftEntryLog for RaftCommitLog {
             );
         }
 
-        // This call has waited in vain, unless it was backing off. So start a new backoff.
+        // If this call has waited for the disk, the wait was in vain, so start a new backoff.
         if !is_backing_off {
             self.capacity_backoff_started_at = Some(Instant::now());
         }
@@ -469,11 +470,12 @@ impl RaftStateFile {
         }
     }
 
-    /// Makes a failed save repeat itself as long as `condition` is true, because an error would
-    /// stop the member until the broker is restarted. The member sends nothing while it waits, so
-    /// the others never learn of a vote or term that is not on disk.
+    /// Sets the condition under which a failed save is retried. Retrying is better than failing,
+    /// because an error stops the member until the broker is restarted. The member sends nothing
+    /// while it waits, so the others never learn of a vote or term that is not on disk.
     ///
-    /// The first save is not repeated, so that a broker that cannot write the file does not start.
+    /// The condition does not apply to the first save, so a broker that cannot write the file fails
+    /// to start.
     pub fn retry_while(mut self, condition: impl Fn() -> bool + Send + 'static) -> Self {
         self.should_retry = Box::new(condition);
         self
@@ -531,6 +533,7 @@ impl HardStateStore for RaftStateFile {
         bytes.push(u8::from(self.sync_flush));
         bytes.extend_from_slice(&state.encode());
 
+        // The first save happens at startup, and a lasting error must make the start fail.
         if !self.has_saved {
             self.store.disk().create_dir_all(&self.directory)?;
             retry_on_shortage(|| self.file.save(&bytes))?;
@@ -538,6 +541,7 @@ impl HardStateStore for RaftStateFile {
             return Ok(());
         }
 
+        // Retry any later save, because an error would stop the member.
         let mut log_throttle = LogThrottle::default();
         while let Err(error) = self.file.save(&bytes) {
             if !(self.should_retry)() {

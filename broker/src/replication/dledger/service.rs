@@ -51,8 +51,8 @@ use super::transport::{
 use crate::replication::log_health::{CommitLogHealthMonitor, CommitLogHealthSample};
 use crate::watchdog::EventLoopStall;
 
-/// The group's thread misses ticks while it is paused, for example by a SIGSTOP or a hanging disk.
-/// This is the maximum number of missed ticks that the thread runs at once afterwards.
+/// The maximum number of missed ticks that the group's thread makes up at once. The thread misses
+/// ticks while it is paused, for example by a SIGSTOP or a hanging disk.
 const MAX_TICKS_AT_ONCE: u32 = 5;
 /// How long an admin request waits for the response of the group's thread.
 const DRIVER_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -66,9 +66,9 @@ const SLOW_WRITE: Duration = Duration::from_millis(100);
 const BACKGROUND_WRITE_PERIOD: Duration = Duration::from_secs(10);
 /// The interval at which the watchdog checks whether the group's thread hangs.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
-/// When an inactive member returns, the leader waits this long and then registers with the name
-/// servers again. The returning member may have registered as master, and a 4.x name server accepts
-/// such a registration. The leader must overwrite it.
+/// The delay after which the leader registers with the name servers again when an inactive member
+/// returns. The returning member may have registered as master, and a 4.x name server accepts such
+/// a registration. The leader must overwrite it.
 const REGISTER_AFTER: Duration = Duration::from_secs(1);
 /// How many times a leader tries to register if no name server lists it. After these attempts, it
 /// hands the leadership to another member.
@@ -613,7 +613,7 @@ fn install_store_hooks(
     gate
 }
 
-/// What the local member knows about one member of its group.
+/// The replication progress of one member of the group, as seen by the local member.
 #[derive(Default)]
 struct MemberProgress {
     match_index: u64,
@@ -663,6 +663,8 @@ fn open_member(
         .min(store.written_offset());
     let visible_phy_offset = Arc::new(AtomicU64::new(committed_phy_offset));
 
+    // The log and the state file retry failed disk operations, until the broker stops or its store
+    // has failed.
     let weak_broker = Arc::downgrade(broker);
     let can_recover = move || {
         weak_broker.upgrade().is_some_and(|broker| {
@@ -682,10 +684,9 @@ fn open_member(
     )
     .retry_while(can_recover);
 
-    // The member may have lost log entries that it had acknowledged. One cause is a crash. The
-    // other cause is that the log was replaced with an older copy. The state file cannot show such
-    // a replacement, because it is in the log's directory and was replaced too, so the member's
-    // newer votes are missing as well.
+    // The member may have lost log entries that it had acknowledged, either in a crash or because
+    // its log was replaced with an older copy. Only the store can detect a replacement. The state
+    // file is in the log's directory, so it was replaced too, and lacks the member's newer votes.
     let may_have_lost_entries = startup_state.raft_state.as_ref().is_some_and(|state| {
         store.was_log_replaced()
             || state.may_have_lost(store.last_shutdown(), store.written_offset())
@@ -1119,8 +1120,8 @@ impl RaftDriver {
         }
 
         if !peers.contains_key(&self.id) {
-            // This member is not in the given membership, or not yet. Connect to the configured
-            // members instead, because they may know a newer membership.
+            // This member has been removed from the membership, or has not been added yet. Connect
+            // to the configured members instead, because they may know a newer membership.
             peers = self.configured_peers.clone();
         }
         self.transport.set_peers(&peers);
@@ -1242,12 +1243,14 @@ impl RaftDriver {
         }
     }
 
-    /// If this member leads, makes the broker the master of its group. That happens only once all
-    /// messages from earlier leaders have been dispatched to their queues.
+    /// If this member leads, makes the broker the master of its group, but only once all messages
+    /// from earlier leaders have been dispatched to their queues.
     fn try_become_master(&mut self) {
         let Some(LeaderTerm { term, is_master }) = self.leader_term else {
             return;
         };
+
+        // Open the store's *gate*, so that the store accepts appends in this term.
         if !self.store.gate_is_open() && self.store.open_gate(term).is_err() {
             // Some messages of earlier leaders are not in their queues yet.
             return;

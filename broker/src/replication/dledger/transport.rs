@@ -88,12 +88,12 @@ pub trait RaftTransportEventHandler: Send + Sync + 'static {
     /// Called when a connection to or from the member `id` was lost, and no newer connection has
     /// replaced it.
     fn on_peer_lost(&self, id: u64);
-    /// A member sent its greeting. An error says why its connection is refused.
+    /// Called when a member has sent its greeting. Returning an error refuses the connection.
     fn on_handshake(
         &self,
         caller: &RaftHandshakeMemberInfo,
     ) -> Result<(), RaftPeerSegmentSizeMismatch>;
-    /// A task of the transport panicked. From now on members may be unreachable.
+    /// Called when a task of the transport has panicked. From then on, members may be unreachable.
     fn on_failure(&self);
 }
 
@@ -173,7 +173,8 @@ impl RaftPeerOutbox {
         Some(bytes)
     }
 
-    /// Records that this many bytes from [`Self::pop`] were sent or dropped.
+    /// Frees the room of `bytes` bytes that [`Self::pop`] has returned. Call this once they have
+    /// been sent or dropped.
     fn sent(&self, bytes: usize) {
         let mut queue = self.queue.lock();
         queue.total_bytes = queue.total_bytes.saturating_sub(bytes);

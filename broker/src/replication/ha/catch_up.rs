@@ -39,8 +39,8 @@ const VOLUME_LOST: &[u8] = b"volume lost";
 const MIN_LEASE: Duration = Duration::from_secs(3);
 /// The pause between two polls of the slaves.
 const PAUSE: Duration = Duration::from_millis(300);
-/// How long a master waits for its slaves when the wait is not critical. That is the case if the
-/// master has lost no messages, or if it is not a synchronous master.
+/// How long a master waits for its slaves if it has lost no messages, or if it is not a synchronous
+/// master.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pause between two checks whether a slave has connected.
 const FOLLOW_PAUSE: Duration = Duration::from_millis(10);
@@ -72,9 +72,9 @@ fn marker_path(config: &BrokerConfig) -> PathBuf {
     Path::new(&config.store_path_root_dir).join("unsettled")
 }
 
-/// Whether the broker has lost its volume. That is the case if the volume was empty at this start
-/// (`was_empty`), or if it was empty when the marker file was written. With the volume, the broker
-/// has also lost its metadata, even if a part of the log has been copied back since.
+/// Whether the broker has lost its volume, and with it its metadata. That is the case if the log
+/// was empty at this start (`was_empty`), or at the earlier start that wrote the marker file.
+/// Copying back a part of the log does not change the result.
 fn is_volume_lost(config: &BrokerConfig, was_empty: bool) -> io::Result<bool> {
     if was_empty {
         return Ok(true);
@@ -85,8 +85,8 @@ fn is_volume_lost(config: &BrokerConfig, was_empty: bool) -> io::Result<bool> {
     }
 }
 
-/// Writes the marker file if messages may be missing. Call it before anything that could hide the
-/// loss.
+/// If messages may be missing, records that in the [marker file](marker_path). Call this before any
+/// step after which the log could look complete.
 pub(super) fn write_marker(config: &BrokerConfig, store: &MessageStore) {
     if !may_have_lost(config, store) {
         return;
@@ -581,6 +581,8 @@ pub(crate) async fn registered_members(
         calls.push(admin.cluster_info_of(name_server));
     }
 
+    // Merge the responses. Keeping the highest id of each address makes a member a slave if any
+    // name server says so, because the master's id is 0.
     let mut members: Option<BTreeMap<String, i64>> = None;
     for cluster in join_all(calls).await.into_iter().flatten() {
         let group = cluster.broker_addr_table.get(&config.broker_name);

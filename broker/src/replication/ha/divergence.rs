@@ -150,9 +150,9 @@ async fn last_common_record_end(
 /// The size of the header of a blank record, in bytes.
 const BLANK_HEADER_BYTES: u64 = 8;
 
-/// Looks for the first file that is missing in the middle of this broker's log. If the other broker
-/// has data for that file, returns the file's start position. The log must be copied again from
-/// that position.
+/// Returns the start position of the first file that is missing in the middle of this broker's log.
+/// The log must be copied again from that position. Returns `None` if no file is missing, or if the
+/// other broker has no data for that file.
 pub(super) async fn first_gap_to_refill(
     store: &Arc<MessageStore>,
     other: &PeerLogClient<'_>,

@@ -24,8 +24,8 @@ use super::peer::{self, PeerReplicationInfo};
 use super::protocol::{HaStreamStartPosition, ReplicaHandshake};
 use super::{HaContext, slave};
 
-/// The polling interval of a master while it hands its role over, and while it waits for the first
-/// slaves of its epoch.
+/// The interval at which a master checks on its slaves, both during a handover and at the beginning
+/// of its epoch.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The timeout for flushing the log before a new epoch begins.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
@@ -149,9 +149,9 @@ impl AssignmentRunner<'_> {
         // Wait until the slaves have confirmed the existing log, or until a successor is chosen.
         self.wait_log_confirmed(epoch).await?;
 
-        // In the first case, the wait has opened the store's *gate*, so the store accepts appends.
-        // In the second case, the gate is still closed, and this member hands over without ever
-        // serving.
+        // If the log was confirmed, the wait has opened the store's *gate*, so the store accepts
+        // appends. If a successor was chosen first, the gate is still closed, and this member hands
+        // over without ever serving.
         if self.ha_context.broker.store.gate_is_open() {
             self.serve(epoch).await;
         }
@@ -191,11 +191,16 @@ impl AssignmentRunner<'_> {
         let is_confirmed = || {
             let marks = failover.update_slave_tracker(epoch, |_| ());
             marks.is_some_and(|((), marks)| marks.confirm_offset >= epoch_start)
-                && store.open_gate(epoch).is_ok()
         };
 
         let mut pause = POLL_INTERVAL;
-        while !self.has_successor() && !is_confirmed() {
+        while !self.has_successor() {
+            // Opening the gate makes the store accept messages. It fails until the existing
+            // messages are in their queues.
+            if is_confirmed() && store.open_gate(epoch).is_ok() {
+                break;
+            }
+
             self.unless_reassigned(sleep(pause)).await?;
             pause = (pause + POLL_INTERVAL).min(HEARTBEAT_INTERVAL);
         }
@@ -218,6 +223,8 @@ impl AssignmentRunner<'_> {
             while self.has_successor() && !failover.member().is_replicated(epoch, end) {
                 self.unless_reassigned(sleep(POLL_INTERVAL)).await?;
             }
+
+            // The successor may have been withdrawn during the copy. In that case, start over.
             if self.has_successor() {
                 return Some(());
             }
@@ -516,10 +523,9 @@ impl AssignmentRunner<'_> {
                 .await;
         }
 
-        // Normally `kept_end` equals `common_end`. The exception is a topic deletion after
-        // `common_end`. The master still has the deleted topic, and this broker can rebuild the
-        // topic's queues only by copying the master's whole log. So `kept_end` is then the start of
-        // the log.
+        // Keep the log up to `common_end`, unless the rest records the deletion of a topic. The
+        // master still has that topic, and this broker can rebuild the topic's queues only by
+        // copying the master's whole log. In that case, `kept_end` is the start of the log.
         //
         // Discarding the whole log also discards confirmed messages. The mark *untrusted* keeps
         // this broker from being elected until it has copied those messages again.

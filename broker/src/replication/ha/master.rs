@@ -41,8 +41,8 @@ const MAX_SLAVES: usize = 64;
 const WRITE_FROM_MEMORY: usize = 256 << 10;
 /// The maximum number of log bytes per socket write, for data that is read from disk.
 const WRITE_FROM_DISK: usize = 1 << 20;
-/// Disk reads may briefly exceed the rate limit. They pause once they are ahead of the allowed rate
-/// by more than this time.
+/// How far disk reads may run ahead of their rate limit before they must pause. This allows short
+/// bursts.
 const BURST: Duration = Duration::from_millis(50);
 /// Interval at which a master without slaves checks whether a slave has connected.
 const IDLE_TICK: Duration = Duration::from_secs(1);
@@ -273,8 +273,8 @@ async fn serve(context: &HaContext, stream: TcpStream, peer: SocketAddr) {
         Ok(()) => tracing::info!(%peer, "the slave closed its connection"),
         // In controller mode, an ended connection does not deserve a warning, because every
         // election ends all connections. A slave that stays away is still noticed, because it drops
-        // out of the in-sync set. Controller mode shows here as a `member_session`, or as the
-        // reason `EpochEnded`.
+        // out of the in-sync set. Both a `member_session` and the reason `EpochEnded` occur only in
+        // controller mode.
         Err(reason)
             if slave.member_session.is_some()
                 || matches!(reason, HaSlaveDisconnectReason::EpochEnded) =>
@@ -322,9 +322,9 @@ async fn run(
     let mut disk_pause_end = pin!(sleep_until(Instant::now()));
 
     loop {
-        // If the send buffer is drained and the log has more data, refill the buffer from memory.
-        // `fill_from_memory` returns false if the data is no longer in memory, and the data is then
-        // read from disk. `fill_from_disk` returns a time if disk reads must pause until then.
+        // If the send buffer is drained and the log has more data, refill the buffer: from memory
+        // if the data is still there, and otherwise from disk. After a disk read, further disk
+        // reads may have to pause.
         let needs_disk_read = {
             let mut slave = connection.lock();
             slave.is_waiting_for_data = false;
@@ -430,6 +430,8 @@ async fn fill_from_disk(
         Instant::now(),
     );
 
+    // If nothing was read although the slave lags, the next bytes are corrupted. Pause, so that the
+    // task does not spin until they are repaired.
     let awaits_repair = next_offset == start_offset && lag > 0;
     if awaits_repair {
         paused_until = Some(Instant::now() + TICK);
@@ -442,7 +444,7 @@ async fn fill_from_disk(
     Ok(paused_until)
 }
 
-/// What [`HaConnection::poll_transfer`] did.
+/// The result of one read or write on a slave's socket.
 enum HaSocketIoOutcome {
     /// Read this many bytes; 0 means that the slave has closed the connection.
     Received(usize),
@@ -588,8 +590,8 @@ impl HaConnection {
     /// [`HaStreamStartPosition::from_report`]). Every later report acknowledges the log up to its
     /// position.
     fn handle_fixed_role_reports(&mut self, bytes: &[u8]) -> Result<(), HaSlaveDisconnectReason> {
-        // `bytes` may hold several reports. Each acknowledgement supersedes the earlier ones, so
-        // only the first and the last report matter.
+        // `bytes` may hold several reports. The first may be the start position, and the last
+        // supersedes all earlier acknowledgements, so only these two matter.
         let mut first_report = None;
         let mut last_report = None;
         self.reports.feed(bytes, |report| {
@@ -640,10 +642,10 @@ impl HaConnection {
         let requested_start = HaStreamStartPosition::from_report(first_report);
         self.next_phy_offset = self.start_position(requested_start, log_end)?;
 
-        // The slave's first report is the end position of its log, or the bitwise complement of
-        // that position. Count the log as replicated only up to that position, even if the stream
-        // begins later. For example, the stream to an Apache slave that reports 0 begins at the
-        // last file, but that slave has nothing yet.
+        // The slave's first report is the end of its log, possibly encoded as a bitwise complement.
+        // Count the log as replicated only up to that position, even if the stream begins later.
+        // For example, the stream to an Apache slave that reports 0 begins at the last file, but
+        // that slave has nothing yet.
         let slave_log_end = u64::try_from(first_report).unwrap_or(!first_report as u64);
         Ok(self.add_replica(slave_log_end))
     }

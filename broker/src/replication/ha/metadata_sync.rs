@@ -44,9 +44,10 @@ use crate::replication::ha::error::{BrokerGroupMismatch, PeerBrokerRequestError}
 use crate::replication::ha::peer::{self, EscapedMessageOffsets, PeerReplicationInfo};
 use crate::transaction::transaction_check::GROUP as TRANSACTION_GROUP;
 
-/// The ext field in which a slave reports its [`broker_core::state_log::StateLog::read_phy_offset`]
-/// when it hands consumer offsets back to its master. The field occurs in request 15 and in the
-/// response to request 43. Upstream does not know the field.
+/// The ext field in which a slave reports how far it has read the state log
+/// ([`broker_core::state_log::StateLog::read_phy_offset`]). The slave sets the field when it hands
+/// consumer offsets back to its master. The field occurs in request 15 and in the response to
+/// request 43. Upstream does not know the field.
 pub(crate) const STATE_LOG_POSITION: &str = "stateLogPosition";
 /// The ext field that carries [`SlaveOffsetCommit::replaced_master_offset`] when a slave sends a
 /// consumer offset to its master.
@@ -73,8 +74,8 @@ const ROUNDS_PER_TABLE_COPY: u32 = 3;
 /// How long a slave waits before it asks its master about unknown topics. The pause lets one
 /// request cover many new topics.
 const UNKNOWN_TOPICS_INTERVAL: Duration = Duration::from_millis(50);
-/// A slave that has messages compares its log with the master's log before it copies metadata. This
-/// is how long the slave waits for the result of that comparison.
+/// How long a slave waits for the comparison of its log with the master's log, before it copies
+/// metadata. A slave with an empty log does not wait.
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a starting master waits for its slaves to send their consumer offsets.
 const OFFSETS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -145,9 +146,9 @@ pub(crate) fn start(
 /// `file` is the range of that file in the log. To release the file, the master copies the messages
 /// that still wait in it to the end of the log.
 ///
-/// Returns whether the file may be deleted now. Normally it may not, because the slave keeps the
-/// file until it has replicated the copies. The exception is when the master has made the copies,
-/// but the slave's disk is too full to receive them.
+/// Returns true if the file may be deleted now, because the master has made the copies and the
+/// slave's disk is too full to receive them. In all other cases the result is false, and the slave
+/// keeps the file until it has replicated the copies.
 pub(crate) fn request_release(broker: &BrokerState, file: Range<u64>) -> bool {
     if broker.node.is_master() {
         return false;
@@ -159,6 +160,8 @@ pub(crate) fn request_release(broker: &BrokerState, file: Range<u64>) -> bool {
     let writability = store.check_writable(AppendPriority::Essential, largest_append);
     let is_released = file.end <= state.deletable_below_phy_offset.swap(0, Ordering::AcqRel);
 
+    // The master has made the copies, but there is no room to receive them. Only deleting the file
+    // lets replication continue.
     if is_released && writability.is_err() {
         tracing::warn!(
             "the disk is full, so a file with waiting messages is deleted: this broker lacks them until it has caught up"
@@ -671,8 +674,8 @@ impl SlaveSynchronizer {
             return Ok(StateSource::StateLog);
         }
 
-        // There is nothing to do if the state is already derived from the state log (it *is
-        // attached*), and this slave has no committed offsets to send to the master.
+        // There is nothing to do if this slave is already *attached* (derives its state from the
+        // state log), and has no consumer offsets to send to the master.
         if broker.state_log.is_attached() && !broker.state_log.has_own_commits() {
             return Ok(StateSource::StateLog);
         }
@@ -771,6 +774,9 @@ impl SlaveSynchronizer {
     fn copy_delays(&mut self, remote: Option<(u64, DelayOffsetSerializeWrapper)>) {
         let confirmed = self.broker.store.confirm_offset();
         let is_replicated = |delays: &(u64, _)| delays.0 <= confirmed;
+
+        // Apply the offsets that an earlier round has postponed, if the log has caught up with
+        // them.
         if let Some((_, body)) = self
             .pending_delay_offsets
             .take_if(|delays| is_replicated(delays))
@@ -824,8 +830,8 @@ async fn push_commits_to_master(
             && metadata.topics.get(&commit.topic).is_some()
     });
 
-    // An offset that the master refuses stays in the list. Such offsets must not be the only ones
-    // that are ever sent.
+    // If there are too many offsets, send a random selection. An offset that the master refuses
+    // stays in the list, so with a fixed order, refused offsets could crowd out all others.
     if commits.len() > MAX_OWN_COMMITS {
         fastrand::shuffle(&mut commits);
         commits.truncate(MAX_OWN_COMMITS);
@@ -909,8 +915,8 @@ impl SlaveProgress {
     }
 }
 
-/// Runs [`fetch_slave_progress`] for all `slaves` concurrently. If a slave is unreachable or too
-/// slow, the `offsets` of its [`SlaveProgress`] hold the error.
+/// Fetches the consumer offsets and the delivery progress of all `slaves` concurrently. If a slave
+/// is unreachable or too slow, the `offsets` of its [`SlaveProgress`] hold the error.
 async fn fetch_progress(
     broker: &Arc<BrokerState>,
     client: &RemotingClient,
@@ -1043,6 +1049,7 @@ pub(crate) async fn recover_offsets(
 /// If a slave has missed a deletion or an offset reset, only its transaction check offset is used.
 /// That slave sends its other consumer offsets once it has caught up.
 fn merge_offsets(broker: &BrokerState, slaves: Vec<PeerConsumerOffsets>) {
+    // Of a slave with stale offsets, keep only the offset of the half message queue.
     let half_key = format!("{TRANS_HALF_TOPIC}@{TRANSACTION_GROUP}");
     let usable_offsets = |mut slave: PeerConsumerOffsets| {
         let position = slave.state_log_position;
@@ -1053,6 +1060,8 @@ fn merge_offsets(broker: &BrokerState, slaves: Vec<PeerConsumerOffsets>) {
     };
     let tables: Vec<_> = slaves.into_iter().map(usable_offsets).collect();
 
+    // Merge the tables. If that advances the offset of the half message queue, a slave has
+    // forwarded the half messages in between.
     let offsets = &broker.metadata.offsets;
     let half_offset = || offsets.query(TRANSACTION_GROUP, TRANS_HALF_TOPIC, 0);
     let old_offset = half_offset().unwrap_or(0);

@@ -8,8 +8,7 @@
 //! * `peer`: the requests that our own brokers exchange before a replication stream begins.
 //! * `divergence`: finds the position at which two logs begin to differ.
 //! * `metrics`: the metrics of masters and slaves in `/metrics`.
-//! * `catch_up`: a starting master that has lost data recovers the data from its slaves before it
-//!   serves clients.
+//! * `catch_up`: a starting master recovers lost data from its slaves before it serves clients.
 //! * `missing_log`: a broker whose log is missing starts only if it can copy the log from another
 //!   member.
 //! * `shutdown`: a master waits for its slaves before it stops.

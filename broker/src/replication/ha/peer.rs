@@ -229,8 +229,9 @@ impl PeerReplicationInfo {
         Ok(())
     }
 
-    /// Whether this peer is a master that is still starting. Call this only on a peer that is
-    /// believed to be the master. A master gets the broker id 0 only when it begins to serve.
+    /// Whether this peer is a master that is still starting. A master gets the broker id 0 only
+    /// when it begins to serve. A slave has a non-zero id too, so call this only on a peer that is
+    /// believed to be the master.
     pub(super) fn is_starting_master(&self) -> bool {
         self.broker_id != 0
     }
@@ -386,10 +387,9 @@ fn accept_master_announcement(
         );
     }
 
-    // The *known master* is the master from which this slave copies metadata. The metadata of a
-    // restarted master is still stale, so the announced main address must not become the known
-    // master's address yet. It is only remembered. The name servers supply the known master's main
-    // address later.
+    // Only remember the announced main address. Storing it in `known_master` would make this slave
+    // copy the restarted master's metadata, which is still stale. The name servers supply the main
+    // address for `known_master` later.
     let announced_main_address = request
         .ext(MASTER_ADDRESS)
         .filter(|address| !address.is_empty());
@@ -472,8 +472,8 @@ pub(super) async fn fetch_peer_info(
     call_peer_info(client, address, RemotingCommand::request(HA_PEER_INFO)).await
 }
 
-/// Checks the group of the broker at `address`. Fails if that broker does not answer, or if it
-/// reports a different group than this broker's.
+/// Checks that the broker at `address` belongs to this broker's group. Fails if that broker does
+/// not answer, or if it reports a different group than this broker's.
 pub(crate) async fn check_group(
     broker: &BrokerState,
     address: &str,
@@ -581,8 +581,8 @@ pub(super) async fn call(
     ))
 }
 
-/// Like [`call`], but for a feature that a broker may lack. Returns `None` if the broker responds
-/// with one of `absent_codes`.
+/// Sends a request for a feature that a broker may lack. Returns `None` if the broker responds with
+/// one of `absent_codes`. Any other response code except success is an error.
 pub(super) async fn call_optional(
     client: &RemotingClient,
     address: &str,

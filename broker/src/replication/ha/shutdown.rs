@@ -106,7 +106,8 @@ fn is_slave_behind(broker: &BrokerState, end: u64) -> bool {
         .any(|s| s.acked_offset.load(Ordering::Acquire) < end)
 }
 
-/// The progress of a master's running slaves towards an offset of its log.
+/// Tracks whether the running slaves of a stopping master have copied its log up to a target
+/// position.
 struct SlaveDrainProgress<'a> {
     broker: &'a BrokerState,
     target_phy_offset: u64,
@@ -138,6 +139,8 @@ impl<'a> SlaveDrainProgress<'a> {
             return self.have_all_caught_up;
         }
 
+        // The connected slaves have caught up, but a running slave may not be connected yet. Ask
+        // the name servers how many slaves are running.
         if broker.node.registrar.state().registered_servers() > 0
             && let Some(running) = registered_slaves(broker, broker.node.name_server_client()).await
         {
@@ -154,7 +157,7 @@ impl<'a> SlaveDrainProgress<'a> {
 ///
 /// An elected master serves only the slaves that the controller lists as members of its group. This
 /// matters while failover is being turned off. The slaves then already have fixed roles and new
-/// ids, so they cannot follow a master that is still an elected one.
+/// ids, while the master is still in controller mode, so they cannot follow it.
 fn may_follow(broker: &BrokerState, address: &str, id: i64) -> bool {
     broker.controller_mode_state.get().is_none_or(|election| {
         let member = election.replica();

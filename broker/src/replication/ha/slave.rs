@@ -341,9 +341,9 @@ async fn check_ha_master_address(
 ) -> Result<(), ReplicationError> {
     let configured = &context.broker.node.settings.raw_config.ha_master_address;
 
-    // Derive the default main address from `haMasterAddress`, and query the broker at that address.
-    // `haMasterAddress` is outdated if that broker really owns the configured replication port but
-    // is not the master.
+    // Query the broker that `haMasterAddress` points to, assuming that it uses the default main
+    // port. The setting is outdated if the broker that answers has the configured replication port,
+    // but is not the master.
     if let Some(address) =
         default_main_address(configured).filter(|address| address != main_address)
         && let Ok(Some(other)) = peer::fetch_peer_info(&context.client, &address).await
@@ -645,10 +645,9 @@ pub(super) async fn align_by_checksums(
         }
     };
 
-    // Normally, `kept_end` is `common_end`. But the discarded part of the log may record the
-    // deletion of a topic that the master still has. This slave can rebuild that topic's queues
-    // only by copying the master's whole log. In that case `kept_end` is `local_start`, so nothing
-    // is kept.
+    // Keep the log up to `common_end`, unless the rest records the deletion of a topic that the
+    // master still has. This slave can rebuild that topic's queues only by copying the master's
+    // whole log. In that case, `kept_end` is `local_start`, so nothing is kept.
     let kept_end = safe_truncation_point(context, common_end);
     truncate_log(context, kept_end).await?;
     if kept_end == local_start {
@@ -992,10 +991,9 @@ impl<'a> HaStreamAppender<'a> {
                 HaStreamEvent::Data {
                     position, bytes, ..
                 } => {
-                    // Check the first data of a connection: if the data directly follows a whole
-                    // record, it must begin a new record. The local store's confirm offset is
-                    // always the end of a whole record, so the check applies if the data begins at
-                    // that offset.
+                    // If the first data of a connection follows a whole record, it must begin a new
+                    // record. The store's confirm offset is always the end of a whole record, so
+                    // make this check if the data begins at that offset.
                     let is_first_data = !self.has_appended;
                     self.has_appended = true;
                     if is_first_data
@@ -1045,8 +1043,8 @@ fn may_begin_record(bytes: &[u8], position: u64) -> bool {
     let magic = bytes.get(MAGIC_AT..).and_then(|b| b.first_chunk::<4>());
     let stored_position = bytes.get(POSITION_AT..).and_then(|b| b.first_chunk::<8>());
     match magic.map(|magic| u32::from_be_bytes(*magic)) {
-        // Accept both cases. With `None`, too few bytes have arrived to read the magic number. A
-        // blank record has no stored position that could be checked.
+        // Nothing can be checked if too few bytes have arrived to read the magic number, or if this
+        // is a blank record, which stores no position.
         None | Some(BLANK) => true,
         Some(magic) if RECORDS.contains(&magic) => stored_position
             .is_none_or(|stored_position| u64::from_be_bytes(*stored_position) == position),

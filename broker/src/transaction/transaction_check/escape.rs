@@ -5,8 +5,8 @@
 //! unchanged.
 //!
 //! When the slave's own master returns, the master copies two things from the slave: the list of
-//! sent messages, and the committed offset of the half queue. If the slave restarts before that,
-//! the list is lost, and only the committed offset survives.
+//! sent messages, and the consumer offset of the half queue. If the slave restarts before that, the
+//! list is lost, and only the consumer offset survives.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -101,12 +101,20 @@ impl TransactionCheckService {
             // message, and then close the original. If the log was truncated between these two
             // steps, both messages are open.
             let mut seen_originals = HashSet::new();
-            let mut is_first_of_transaction =
-                |half: &HalfMessage<'_>| seen_originals.insert(half.offset.original_queue_offset);
-            let (to_send, skipped): (Vec<_>, Vec<_>) = records
+            let mut to_send = Vec::new();
+            let mut skipped = Vec::new();
+            for half in records
                 .iter()
                 .filter_map(|record| HalfMessage::parse(record))
-                .partition(|half| !has_transaction_ended(half) && is_first_of_transaction(half));
+            {
+                if !has_transaction_ended(&half)
+                    && seen_originals.insert(half.offset.original_queue_offset)
+                {
+                    to_send.push(half);
+                } else {
+                    skipped.push(half);
+                }
+            }
 
             let messages: Vec<_> = to_send.iter().map(outgoing).collect();
             for (half, outcome) in to_send.iter().zip(other_masters.send(&messages)) {
@@ -123,7 +131,7 @@ impl TransactionCheckService {
             }
 
             // A skipped message may still count as open although its transaction has ended. Close
-            // such a message. Otherwise `commit_sent` could not move the committed offset of the
+            // such a message. Otherwise `commit_sent` could not move the consumer offset of the
             // half queue past it.
             for half in skipped.iter().filter(|half| has_transaction_ended(half)) {
                 table.finish(half.offset, end_offset);
@@ -156,7 +164,7 @@ impl TransactionCheckService {
         records
     }
 
-    /// Advances the committed offset of the half queue to the first half message that is still open
+    /// Advances the consumer offset of the half queue to the first half message that is still open
     /// on this broker, or to `end` if none is open.
     fn commit_sent(&self, end: i64) {
         let metadata = &self.state.metadata;

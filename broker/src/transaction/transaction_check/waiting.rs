@@ -7,8 +7,8 @@ use std::hash::{BuildHasher as _, RandomState};
 /// The maximum number of half messages that are remembered. Any further half messages are read from
 /// the log in every round.
 const MAX_REMEMBERED: usize = 1 << 20;
-/// See [`WaitingHalfMessages::following_allowance`]. Every half message has more than twice this
-/// many bytes.
+/// For every this many bytes of waiting half messages, [`WaitingHalfMessages::following_allowance`]
+/// grows by one message. Every half message is more than twice this size.
 const WAITING_BYTES_PER_FOLLOWING_MESSAGE: u64 = 64;
 
 /// Why a half message is not checked yet.
@@ -55,20 +55,23 @@ impl WaitingHalfMessages {
     /// How many additional half messages may follow a waiting message before it is copied to the
     /// end of the queue.
     ///
-    /// With a fixed limit, enough waiting messages would push each other over that limit in every
-    /// round. The allowance covers the waiting messages themselves, and enough other transactions
-    /// to have written more to the log than the copies will.
+    /// A fixed limit would not work: with enough waiting messages, the copies of some would push
+    /// the others over the limit in every round. So the allowance grows with the total size of the
+    /// waiting messages. It exceeds their number, and the transactions that fill the rest of it
+    /// write more to the log than copying the waiting messages does.
     pub(super) fn following_allowance(&self) -> i64 {
         (self.previous_round_bytes / WAITING_BYTES_PER_FOLLOWING_MESSAGE).cast_signed()
     }
 
-    /// Records that a message of this size waits in the current round, without remembering it.
+    /// Adds `size` to the total size of the messages that wait in the current round. Does not
+    /// remember the message itself.
     pub(super) fn count_bytes(&mut self, size: usize) {
         self.current_round_bytes += size as u64;
     }
 
-    /// If the message at `offset` waited in the previous round and the reason still holds, lets it
-    /// wait in the current round too, and returns its position in the log.
+    /// Carries the message at `offset` over to the current round, and returns its position in the
+    /// log. Returns `None` if the message did not wait in the previous round, or no longer has a
+    /// reason to wait.
     pub(super) fn renew(&mut self, offset: i64, now_ms: i64) -> Option<u64> {
         let WaitingHalfMessage {
             phy_offset,

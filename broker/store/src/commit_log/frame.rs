@@ -130,9 +130,10 @@ impl RaftFrameHeader {
         is_valid.then_some(frame)
     }
 
-    /// Whether `bytes` are this frame's header and undamaged body. The CRC of the body no longer
-    /// matches once a lost record has been replaced by a filler, so the records of such a frame are
-    /// verified one by one.
+    /// Whether `bytes` are this frame's header and undamaged body.
+    ///
+    /// If a lost record in the frame has been replaced by a filler, the CRC of the body no longer
+    /// matches. The records of such a frame are verified one by one instead.
     pub fn verify(&self, bytes: &[u8]) -> bool {
         bytes.len() == self.frame_len as usize
             && Self::parse(bytes) == Some(*self)
@@ -240,7 +241,7 @@ struct UnsavedFrameOffsets {
     bytes: Vec<u8>,
 }
 
-/// What the index knows about an entry without reading its header from the log.
+/// Where to find the header of an entry: in memory, or at a position of the log.
 enum FrameLocation {
     /// The entry is one of the newest, so its header is in memory.
     Cached(RaftFrameHeader),
@@ -310,7 +311,7 @@ pub(crate) fn prepare_recovery(
 /// Returns the position at which the last entry ends, excluding any padding after it. `end` is the
 /// position up to which the log was scanned.
 ///
-/// Padding after the last entry does not count as part of the log until another entry follows. The
+/// Padding after the last entry counts as part of the log only once another entry follows. The
 /// position of the next entry must depend only on the last entry, and not on whether a member has
 /// already written padding. Otherwise the logs of the group's members would differ.
 pub(crate) fn unpadded_end(log: &CommitLogSegments, end: u64) -> Result<u64, StoreError> {

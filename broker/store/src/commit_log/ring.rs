@@ -25,7 +25,8 @@ pub(crate) struct TailCacheChunk {
     /// raises [`Self::readable_len`] with Release ordering. Readers load the length with Acquire
     /// ordering.
     bytes: UnsafeSharedBuffer,
-    /// Number of bytes from [`Self::base_offset`] that may be read.
+    /// The chunk's *published length*: the number of bytes from [`Self::base_offset`] on that may
+    /// be read.
     readable_len: AtomicUsize,
 }
 
@@ -44,7 +45,7 @@ impl TailCacheChunk {
         self.base_offset + CHUNK as u64
     }
 
-    /// Returns the bytes of the range `from..to` that are published in this chunk. The result may
+    /// Returns the part of the log range `from..to` that is readable in this chunk. The result may
     /// be shorter than the range.
     pub(crate) fn slice(&self, from: u64, to: u64) -> &[u8] {
         let published = self.readable_len.load(Ordering::Acquire);

@@ -108,8 +108,9 @@ pub(crate) struct CommitLogSegments {
     pub(crate) disk: Arc<dyn Disk>,
     segments: RwLock<Vec<Arc<CommitLogSegment>>>,
     create_lock: Mutex<()>,
-    /// The file of a segment that has left the start of the log, but could not be deleted yet. No
-    /// later file is deleted before it, because the next start would find a gap in the log.
+    /// The file of a segment that was removed from the start of the log, if deleting that file has
+    /// failed. It must be deleted before any later file, or the next startup would find a gap in
+    /// the log.
     pending_removal: Mutex<Option<PathBuf>>,
     min_offset: AtomicU64,
     /// A position that the log is known to reach. Invalid data before this position is treated as
@@ -117,9 +118,10 @@ pub(crate) struct CommitLogSegments {
     known_end_offset: AtomicU64,
     /// Whether the operating system's read-ahead is enabled for the segment files.
     is_read_ahead_enabled: AtomicBool,
-    /// The number of completed syncs of segments. It shows that a slow disk makes progress.
+    /// The number of completed syncs of segments. A rising count shows that a slow disk is still
+    /// making progress.
     sync_count: AtomicU64,
-    /// How often bytes were removed from the end of the files.
+    /// The number of times that bytes were removed from the end of the log's files.
     truncation_count: AtomicU64,
     pub(crate) read_error_logger: ReadErrorLogger,
     pub(crate) corrupted_ranges: CorruptedRanges,
@@ -263,7 +265,8 @@ impl CommitLogSegments {
         self.at(position).is_some_and(|segment| !segment.is_missing)
     }
 
-    /// A counter that grows before any bytes are removed from the end of the files.
+    /// Returns a counter that is incremented just before each removal of bytes from the end of the
+    /// log's files.
     pub(crate) fn truncation_count(&self) -> u64 {
         self.truncation_count.load(Ordering::SeqCst)
     }
@@ -416,8 +419,9 @@ impl CommitLogSegments {
         Ok(())
     }
 
-    /// Writes each piece at its log position in `segment`, without a sync. Keeps the modification
-    /// time of a file that is no longer appended to, because the file expires by that time.
+    /// Writes each piece at its log position in `segment`, without a sync. If the file is no longer
+    /// appended to, its modification time is preserved, because retention calculates the file's age
+    /// from that time.
     pub(crate) fn overwrite(
         &self,
         segment: &CommitLogSegment,
@@ -431,7 +435,7 @@ impl CommitLogSegments {
         }
 
         if is_segment_full {
-            // If this fails, the file only expires later.
+            // Ignore an error. Its only effect is that the file expires later.
             let _ = segment.file.set_modified(modified);
         }
         Ok(())

@@ -4,7 +4,7 @@
 use super::*;
 
 /// A cache of the open files of the consume queues. If too many files are open, the cache closes
-/// the half of them that were least recently used.
+/// the least recently used half.
 pub(super) struct OpenFileCache {
     pub(super) max_open_files: usize,
     /// The open files, each paired with the value that [`Self::lru_counter`] had when the file was
@@ -424,11 +424,12 @@ impl ConsumeQueueStore {
             })
     }
 
-    /// Replaces the units at these offsets of a queue, in memory and in the queue's files. Offsets
-    /// beyond the queue's end are ignored.
+    /// Overwrites units (index entries) of a queue, in memory and in the queue's files. `units` has
+    /// the queue offset and the new value of each unit. Offsets beyond the queue's end are ignored.
     ///
-    /// `is_current` is called while no queue can be truncated. If it returns false, nothing is
-    /// replaced, and the result is false.
+    /// `is_current` lets the caller check that `units` is still up to date. It is called under a
+    /// lock that keeps all queues from being truncated. Returns false and replaces nothing if
+    /// `is_current` returns false, or if the queue is deleted.
     pub(crate) fn replace_units(
         &self,
         queue: &ConsumeQueue,
@@ -442,6 +443,7 @@ impl ConsumeQueueStore {
 
         for &(offset, unit) in units {
             let mut inner = queue.inner.lock();
+            // A unit can be in memory, in a file, or in both. Replace each copy.
             let cache_index = usize::try_from(offset - inner.cached_tail_start_offset);
             if let Ok(Some(cached)) = cache_index.map(|i| inner.cached_tail_units.get_mut(i)) {
                 *cached = unit;
@@ -566,10 +568,10 @@ impl ConsumeQueueStore {
     /// Returns the log position of the newest record that any queue still points to, or `None` if
     /// all queues are empty. Light queues do not count for this result.
     pub(crate) fn truncate_to(&self, position: u64) -> Result<Option<u64>, StoreError> {
-        // A queue that is loaded after this call must drop such units too. While it is loaded, a
-        // queue drops its units from the log position `truncate_units_from_phy_offset` on. The last
-        // step of this function sets that field to `obsolete_from`. The field must not grow,
-        // because an earlier truncation may have set it to a lower position.
+        // A queue that is loaded after this call must drop such units too. Loading drops the units
+        // that point to `truncate_units_from_phy_offset` or beyond, so the last step of this
+        // function sets that field to `obsolete_from`. If an earlier truncation has set the field
+        // to a lower position, keep that position.
         let obsolete_from = self
             .truncate_units_from_phy_offset
             .load(Ordering::Acquire)
@@ -632,7 +634,8 @@ impl ConsumeQueueStore {
                     .files_by_queue_and_position
                     .remove(&(queue.instance_id, file_start));
                 if let Err(error) = self.disk.remove_file_if_exists(&path) {
-                    // List the file again, so that the next call deletes it.
+                    // Put the file back on the queue's list, so that the next call tries again to
+                    // delete it.
                     let mut inner = queue.inner.lock();
                     inner.file_start_positions.insert(0, file_start);
                     return Err(StoreError::io("remove", path, error));
@@ -642,8 +645,9 @@ impl ConsumeQueueStore {
         self.light_queue_index.expire(log_start)
     }
 
-    /// Takes the oldest file off the queue's list of files, if it lies entirely below the byte
-    /// position `min_position` and is not the queue's last file. Returns the file's start position.
+    /// Takes the oldest file off the queue's list of files, provided that the file lies entirely
+    /// below the byte position `min_position` and is not the queue's last file. Returns the file's
+    /// start position.
     fn take_oldest_file_below(&self, queue: &ConsumeQueue, min_position: u64) -> Option<u64> {
         let mut inner = queue.inner.lock();
         let file_starts = &mut inner.file_start_positions;

@@ -171,8 +171,8 @@ impl LightQueueStateTable {
     /// Frees the oldest *handle* of a light queue. A handle is an in-memory copy of the queue's
     /// offsets, and is needed only while the queue is in use.
     ///
-    /// The handle must stay if it is still in use, or knows offsets that are stored nowhere else.
-    /// It then moves to the back of `handles_oldest_first`.
+    /// If the handle is still in use, or holds offsets that are stored nowhere else, it is moved to
+    /// the back of `handles_oldest_first` instead.
     fn close_oldest_handle(&mut self) {
         let Some(handle) = self.handles_oldest_first.pop_front() else {
             return;
@@ -308,14 +308,16 @@ impl LightQueueIndex {
         (page, next)
     }
 
-    /// Whether the queue has units, and all their records are at or after `position` of the log.
+    /// Returns true if the queue has units, and all of them point to the log position `position` or
+    /// beyond.
     pub(crate) fn starts_at_or_after(&self, queue: &str, position: u64) -> bool {
         let heads = self.queue_states.lock();
         let head = heads.queues_by_name.get(queue).map(|row| &row.state);
         head.is_some_and(|head| !head.is_empty() && head.min_phy_offset >= position)
     }
 
-    /// The handle of a queue, if the queue exists or has a handle already.
+    /// Returns the handle of a queue. Returns `None` if the queue does not exist and no handle is
+    /// open for it.
     pub(crate) fn find(&self, queue: &str) -> Option<Arc<ConsumeQueue>> {
         self.info(queue).map(|_| self.get(queue))
     }
@@ -482,7 +484,7 @@ impl LightQueueIndex {
         }
     }
 
-    /// The position of the log below which the index has all records.
+    /// Returns the log position up to which all records are in the index.
     pub(crate) fn indexed_until(&self) -> u64 {
         self.queue_states.lock().dispatched_until.position()
     }

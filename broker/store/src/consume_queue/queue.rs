@@ -91,7 +91,8 @@ impl ConsumeQueue {
         self.index_key_prefix_hash
     }
 
-    /// The flags that an append must respect ([`QUEUE_BEING_DELETED`], [`QUEUE_BEING_COMPACTED`]); 0 for nearly all queues.
+    /// Returns the flags that an append must respect: [`QUEUE_BEING_DELETED`] and
+    /// [`QUEUE_BEING_COMPACTED`]. Nearly all queues have neither flag set.
     pub(crate) fn flags(&self) -> u8 {
         self.append_control_flags.load(Ordering::Relaxed)
     }
@@ -105,9 +106,9 @@ impl ConsumeQueue {
         };
     }
 
-    /// Sets or clears the flag `QUEUE_BEING_COMPACTED`. While it is set, each record that is appended to this
-    /// queue is compared with the newest record that has the same key. Set the flag only under the
-    /// append lock.
+    /// Sets or clears the flag `QUEUE_BEING_COMPACTED`. While the flag is set, each record that is
+    /// appended to this queue is compared with the newest record that has the same key. Set the
+    /// flag only under the append lock.
     pub(crate) fn watch(&self, is_watched: bool) {
         self.mark(QUEUE_BEING_COMPACTED, is_watched);
     }

@@ -4,8 +4,8 @@ use std::fs::{self, DirEntry, File, Metadata, OpenOptions};
 use std::io::{self, IoSlice};
 use std::path::Path;
 
-/// The file operations of a running broker in its store. Tests replace them to simulate a faulty
-/// disk. `tests/it/layers/file_access.rs` lists the code that may use `std::fs` instead.
+/// The file operations that a running broker performs on its store. Tests replace them to simulate
+/// a faulty disk. `tests/it/layers/file_access.rs` lists the code that may use `std::fs` instead.
 pub trait Disk: Send + Sync + 'static {
     /// Opens or creates a file, or opens a directory.
     ///
@@ -125,10 +125,10 @@ pub trait Disk: Send + Sync + 'static {
     }
 }
 
-/// What [`Disk::fallocate`] does with a part of a file.
+/// The operation that [`Disk::fallocate`] performs on a part of a file.
 #[derive(Clone, Copy, Debug)]
 pub enum FallocateMode {
-    /// Allocates disk space, so that later writes need not.
+    /// Allocates disk space, so that later writes do not have to allocate it.
     Reserve,
     /// Frees the disk space. The part then reads as zeros.
     PunchHole,

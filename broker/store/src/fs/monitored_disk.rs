@@ -1,5 +1,5 @@
-//! A [`Disk`] that knows whether any thread is inside one of its operations, and that can repeat
-//! the operations of a change that must not stop halfway.
+//! A [`Disk`] wrapper that tracks whether a file operation is in progress. It can also retry failed
+//! operations, for changes that must not stop halfway, such as truncating the log.
 
 use std::fs::{DirEntry, File, Metadata, OpenOptions};
 use std::io::{self, IoSlice};
@@ -74,8 +74,9 @@ impl MonitoredDisk {
         self.running_count.load(Ordering::Relaxed) > 0
     }
 
-    /// Makes each file operation of the calling thread repeat itself after one of `errors`, until
-    /// the guard is dropped. To the rest of the broker, the disk then seems to hang.
+    /// Enables retries for the calling thread until the guard is dropped: a file operation that
+    /// fails with one of `errors` is repeated until it succeeds or fails differently. To the rest
+    /// of the broker, the disk then seems to hang.
     ///
     /// This is for a change that would leave the store unusable if it stopped halfway. A sync is
     /// never repeated, because its data may be lost.
@@ -85,7 +86,8 @@ impl MonitoredDisk {
         RetryGuard(self)
     }
 
-    /// Lets every operation fail at its next error, so that the store can shut down.
+    /// Disables retries for all threads, so that the store can shut down. From now on, every
+    /// operation returns its next error.
     pub(crate) fn stop_retrying(&self) {
         self.is_closing.store(true, Ordering::Relaxed);
     }
@@ -116,7 +118,7 @@ impl MonitoredDisk {
         })
     }
 
-    /// Whether the calling thread repeats an operation that has failed with `error`.
+    /// Returns true if the calling thread should retry an operation that has failed with `error`.
     #[cold]
     fn is_retried(&self, error: &io::Error) -> bool {
         let caller = thread::current_id();

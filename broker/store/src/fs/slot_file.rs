@@ -194,6 +194,7 @@ impl DoubleBufferedFile {
         // and the handle would then refer to the deleted old file.
         self.handle = None;
         match replace_file(&*self.disk, &self.path, &bytes) {
+            // There is no room for a new file, so overwrite a slot of the existing file.
             Err(e) if e.kind() == io::ErrorKind::StorageFull => {
                 self.handle = self.open()?;
                 if self.handle.as_ref().is_some_and(fits) {
@@ -219,8 +220,8 @@ impl DoubleBufferedFile {
         let position = (target_slot * slots.slot_len) as u64;
         write_all_at(&*self.disk, &slots.file, &encode(number, content), position)?;
         if let Err(error) = self.disk.sync_data(&slots.file) {
-            // A later sync of the same pages may succeed without writing them. Without a handle,
-            // the next save creates a new file instead.
+            // A later sync of the same pages may succeed without writing them. So drop the handle,
+            // which makes the next save create a new file.
             self.handle = None;
             return Err(error);
         }

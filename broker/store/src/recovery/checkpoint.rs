@@ -213,8 +213,8 @@ pub fn boot_id() -> [u8; 16] {
     id
 }
 
-/// Whether the machine is still in the same boot as when `saved_id` was saved. Returns false if the
-/// system has no boot id, because a power loss cannot be ruled out in that case.
+/// Returns true if the machine has not rebooted since the boot id `saved_id` was saved. Returns
+/// false if the system has no boot id, because a power loss cannot be ruled out in that case.
 pub fn is_same_boot(saved_id: &[u8; 16]) -> bool {
     is_known_and_equal(saved_id, &boot_id())
 }

@@ -18,7 +18,7 @@ const FILE: &str = "tail-lost";
 pub(crate) struct LostTailMarker {
     disk: Arc<dyn Disk>,
     path: PathBuf,
-    /// Where the log ended when the marker was set or found.
+    /// The end position of the log at the time when the marker was set or found.
     log_end: Mutex<Option<u64>>,
 }
 

@@ -3,7 +3,7 @@
 
 use crate::recovery::checkpoint::CrashRecoveryCheckpoint;
 
-/// What recovery knows before it scans the log.
+/// The facts about the store that recovery collects before it scans the log.
 #[derive(Clone, Debug, Default)]
 pub(super) struct StoreRecoveryInputs {
     pub(super) min_phy_offset: u64,
@@ -37,7 +37,7 @@ pub(super) enum QueueRecoveryStart {
 }
 
 impl StoreRecoveryInputs {
-    /// The saved offsets, if none of the data that they describe can be missing.
+    /// Returns the saved offsets, provided that all data that they describe is known to be intact.
     pub(super) fn intact_offsets(&self) -> Option<&CrashRecoveryCheckpoint> {
         self.matching_saved_offsets
             .as_ref()

@@ -7,8 +7,8 @@ use crate::commit_log::lmq::LITE_PROPERTIES_PREFIX;
 /// The buffer for building frames is shrunk to this size after use.
 const MAX_RETAINED_FRAME_BYTES: usize = 1 << 20;
 /// While more index entries than this are pending, messages with many keys are refused. Such
-/// messages can be appended faster than they are indexed, and would otherwise reach
-/// [`MAX_UNDISPATCHED`], at which all messages are refused.
+/// messages can be appended faster than they are indexed. Without this limit, the backlog would
+/// grow to [`MAX_UNDISPATCHED`], at which all messages are refused.
 const INDEX_BACKLOG_THRESHOLD: usize = MAX_UNDISPATCHED / 8;
 /// A message has *many* keys if it has more than this number.
 const FEW_KEYS: usize = 16;
@@ -158,8 +158,8 @@ impl MessageStore {
             // A message for a lite topic has a light queue even without `enableLmq`.
             let is_lite = || message.properties.starts_with(LITE_PROPERTIES_PREFIX);
             if (self.config.enable_lmq || is_lite()) && record.in_consume_queue {
-                // In a batch, a record's offset in a light queue depends on how many earlier records of the
-                // batch go to the same light queue, so those records are counted.
+                // In a batch, a record's offset in a light queue depends on how many earlier
+                // records of the batch go to the same light queue, so those records are counted.
                 let batch_counts = (messages.len() > 1).then_some(&mut light_queue_counts);
                 record.lmq_dispatch = RecordLmqDispatchPlan::from_properties(
                     &self.queues,
@@ -196,8 +196,8 @@ impl MessageStore {
         Ok(())
     }
 
-    /// The number of entries of the queues and the index that wait in memory to be written, if that
-    /// number exceeds its limit.
+    /// Returns the number of queue and index entries that wait in memory to be written, or `None`
+    /// if that number is within its limit.
     #[inline]
     pub(super) fn excessive_undispatched(&self) -> Option<usize> {
         let pending_keys = self.index.as_ref().map_or(0, IndexService::pending);
@@ -208,10 +208,9 @@ impl MessageStore {
     /// Like [`Self::check_capacity`], but ignores how far the queues and the index lag behind the
     /// log. Use this check for replicated data, which the sender can send again later.
     ///
-    /// Once the disk has caught up, even an append that is larger than the ring passes, provided
-    /// that it exceeds the ring by at most `max_unflushed_bytes`. That is necessary because another
-    /// broker may have chosen the size. That broker has its own settings, and will not retry with
-    /// less data.
+    /// Once the disk has caught up, the check accepts even an append that is larger than the ring,
+    /// by up to `max_unflushed_bytes`. That is necessary because another broker may have chosen the
+    /// size. That broker has its own settings, and will not retry with less data.
     pub(super) fn check_log_capacity(&self, appended: u64, total: u64) -> Result<(), PutError> {
         let capacity = self.tail_cache.capacity();
         let written = self.written_offset();

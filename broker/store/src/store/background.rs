@@ -32,7 +32,7 @@ struct DispatchProgress {
     last_store_timestamp: i64,
 }
 
-/// Where each queue ended at one moment. The queue table is built from such a snapshot.
+/// The end offsets of all queues at one moment. The queue table is built from such a snapshot.
 struct QueueEndsSnapshot {
     /// The confirm offset at that moment.
     confirm_offset: u64,
@@ -190,8 +190,8 @@ impl MessageStore {
         }
     }
 
-    /// Logs a shortage of file descriptors, and closes the files that the store can do without, so
-    /// that the next attempt may succeed.
+    /// Logs a shortage of file descriptors, and closes files that need not stay open, so that the
+    /// next attempt may succeed.
     pub(super) fn relieve_descriptor_shortage(&self, error: &StoreError) {
         self.descriptor_shortage_logger
             .of_descriptor_shortage(error);

@@ -16,13 +16,13 @@ use crate::clock::Clock;
 const BASIC_READ_STEPS: usize = 4 << 10;
 /// The extra steps that a non-blocking read may take if the [`FilterThrottle`] allows it.
 const EXTRA_READ_STEPS: usize = 512 << 10;
-/// The steps after which a blocking read ends.
+/// The number of steps after which a blocking read ends.
 const BLOCKING_READ_STEPS: usize = 64 << 20;
 /// The number of bytes that are copied in one step.
 pub const COPIED_BYTES_PER_STEP: usize = 16;
 
-/// All non-blocking reads together may spend at most the elapsed time, divided by this number, on
-/// their extra steps.
+/// Limits the time that all non-blocking reads together spend on their extra steps. The limit is
+/// the elapsed time divided by this number.
 const THROTTLE_TIME_DIVISOR: u32 = 4;
 /// The longest time that one step takes, in nanoseconds. A read that seems slower must have been
 /// interrupted, for example by another process. So the [`FilterThrottle`] charges at most this much
@@ -107,7 +107,7 @@ pub(super) struct ReadBudget<'a> {
     may_block: bool,
     throttle: &'a FilterThrottle,
     clock: &'a dyn Clock,
-    /// When a non-blocking read was granted its extra steps.
+    /// The time at which a non-blocking read was granted its extra steps, if it was granted them.
     extended_at: Cell<Option<Duration>>,
 }
 

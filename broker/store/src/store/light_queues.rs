@@ -205,8 +205,8 @@ impl MessageStore {
     /// Sets the next offset of an empty light queue to `end`, the offset at which the queue ended
     /// in another store. If `end` is 0, removes the queue instead.
     ///
-    /// A store needs this if it began copying the other store's log in the middle. Such a store
-    /// cannot learn from the log about queues whose messages have all expired.
+    /// A store needs this if its copy of the other store's log does not start at the beginning.
+    /// Such a store cannot learn from the log about queues whose messages have all expired.
     ///
     /// # Errors
     ///

@@ -155,7 +155,9 @@ impl RecoveredStoreComponents {
         );
         let index = open_index(config, disk, clock, &previous_run)?;
 
-        // Do this before the recovery records the new boot, after which the power cut is forgotten.
+        // After a power cut, reset the progress of timer delivery to its last synced state. This
+        // must happen before the recovery saves the new boot id, because a later start can then no
+        // longer detect the power cut.
         if previous_run.last_shutdown() == LastShutdown::PowerLost {
             let directory = timer_dir(root);
             let result = discard_unsynced_progress(&**disk, &directory)
@@ -391,21 +393,22 @@ fn mark_running(
         .map_err(|e| StoreError::io("create", abort_file(config), e))
 }
 
-/// What the store's files reveal about the previous broker process.
+/// Facts about the previous broker process, inferred from the store's files.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PreviousStoreRunState {
     pub(super) was_clean_shutdown: bool,
     /// Whether a write or a sync failed in the previous process.
     pub(super) io_failed: bool,
     pub(super) are_last_segments_missing: bool,
-    /// What the recovery checkpoint (the file `offsets`) reveals about the previous process. `None`
-    /// if there is no valid checkpoint.
+    /// A summary of the recovery checkpoint (the file `offsets`) that the previous process saved.
+    /// `None` if there is no valid checkpoint.
     pub(super) saved_offsets: Option<SavedOffsetsSummary>,
     /// Whether the previous process was started after the machine's last boot.
     pub(super) started_since_os_boot: bool,
 }
 
-/// What the recovery checkpoint (the file `offsets`) reveals about the previous broker process.
+/// A summary of the recovery checkpoint (the file `offsets`) that the previous broker process
+/// saved.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SavedOffsetsSummary {
     /// Whether the recovery checkpoint was saved after the machine's last boot.

@@ -175,7 +175,8 @@ impl MessageStore {
         self.verify_or_read_again(phy_offset, bytes)
     }
 
-    /// Whether the queue of a record has the record at its position.
+    /// Returns true if the record's consume queue has an entry, at the record's queue offset, that
+    /// points to this record. Returns false for `None`.
     fn is_listed(&self, record: Option<&StoredRecord<'_>>) -> Result<bool, ReadError> {
         let Some(record) = record else {
             return Ok(false);
@@ -187,8 +188,9 @@ impl MessageStore {
         Ok(unit.is_some_and(|unit| is_unit_of(unit, record)))
     }
 
-    /// Fails if `phy_offset` is known to await repair. A client can name any position, so the log
-    /// is not searched for corruption.
+    /// Fails if `phy_offset` lies in a corrupted range that awaits repair. Only ranges that are
+    /// already known are checked. The log is not searched for new corruption, because the position
+    /// comes from a client and can be arbitrary.
     fn check_not_awaiting_repair(&self, phy_offset: u64) -> Result<(), ReadError> {
         if self.log.corrupted_ranges.around(phy_offset).is_some() {
             self.is_record_lost(phy_offset)?;
@@ -196,8 +198,10 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Verifies the `bytes` that were read at a trusted position. If they are invalid although the
-    /// log is not corrupted there, reads them again, because they may just have been repaired.
+    /// Verifies the `bytes` that were read at a trusted position.
+    ///
+    /// If the bytes are invalid but the log is not corrupted there, the record may just have been
+    /// repaired. In that case, it is read again.
     fn verify_or_read_again(
         &self,
         phy_offset: u64,
@@ -221,8 +225,9 @@ impl MessageStore {
         }))
     }
 
-    /// The size of the longest possible record. At a position that a client names, the bytes may be
-    /// part of a message body, and may claim any size. No more than this is read there.
+    /// Returns the size of the longest possible record, which limits a read at a position from a
+    /// client. Such a position may point into a message body, whose bytes can claim any record
+    /// size.
     fn max_record_bytes(&self) -> usize {
         self.config.max_message_size.max(MAX_STORED_BODY_BYTES) + record::RECORD_OVERHEAD
     }
@@ -406,8 +411,8 @@ impl MessageStore {
         is_unit_of(unit, &record).then_some(bytes)
     }
 
-    /// Joins the parts before and after the body of the visible record at `phy_offset` into a
-    /// record with an empty body.
+    /// Reads the visible record at `phy_offset`, but skips its body. The parts before and after the
+    /// body are joined into a record with an empty body.
     ///
     /// `read` gets a log position and a length. It appends those bytes, or returns false.
     fn read_around_body(
@@ -422,6 +427,7 @@ impl MessageStore {
         let segment_rest = self.log.segment_size() - phy_offset % self.log.segment_size();
         let readable_bytes = visible_bytes.min(segment_rest);
 
+        // Read the header, which gives the record's size and the location of its body.
         let mut bytes = Vec::new();
         let head_len = readable_bytes.min(record::MAX_HEAD as u64) as usize;
         if !read(phy_offset, head_len, &mut bytes) {
@@ -433,6 +439,8 @@ impl MessageStore {
         let body = record::body_range(&bytes)?;
         let tail_len = size.checked_sub(body.end)?;
 
+        // Append the *tail*, the part after the body, directly to the header. The header is not
+        // verified yet, so first check that the sizes in it are plausible.
         bytes.truncate(body.start);
         let is_read = size as u64 <= readable_bytes
             && tail_len <= record::RECORD_OVERHEAD
@@ -441,11 +449,13 @@ impl MessageStore {
             return None;
         }
 
+        // Check the header checksum before the header is changed.
         let (header, tail) = bytes.split_at_checked(body.start)?;
         let header_check = HeaderCheck::of_parts(header, tail);
         record::clear_header_checksum(&mut bytes);
 
-        // The record begins with its size, and the body follows its length. Both take four bytes.
+        // Make the header describe a record without a body. Update the record's size, which is in
+        // the first four bytes. Zero the body's length, which is in the four bytes before the body.
         let bodyless_size = bytes.len() as u32;
         bytes[..4].copy_from_slice(&bodyless_size.to_be_bytes());
         bytes[body.start - 4..body.start].fill(0);
@@ -503,8 +513,8 @@ impl MessageStore {
             .query(hash, max_count, begin_ms, end_ms, below)
             .map_err(|error| self.log.read_error_logger.of_index(&error))?;
 
-        // The index contains only hashes and whole seconds, so it may return other records too. Check
-        // each record's topic and exact store time. The record's key is not checked.
+        // The index contains only hashes and whole seconds, so it may return other records too.
+        // Check each record's topic and exact store time. The record's key is not checked.
         let check_crc = false;
         let is_match = |record: &Bytes| {
             StoredRecord::parse(record, check_crc).is_some_and(|stored| {

@@ -11,8 +11,9 @@
 use super::corruption::VerifyCursor;
 use super::*;
 
-/// Where a frame of this length will start: at the end of the log, or in the next segment if the
-/// current one has no room for the frame and a blank record.
+/// Returns the position at which a new frame of `frame_len` bytes will start. That is the end of
+/// the log, unless the current segment has no room for the frame and a blank record. The frame then
+/// starts the next segment.
 #[inline]
 fn next_frame_position(state: &CommitLogAppendState, frame_len: u64) -> u64 {
     let end = state.tail_cache_writer.next_phy_offset;
@@ -37,8 +38,8 @@ impl MessageStore {
         Ok(RaftFrameHeader::parse(&header).filter(|f| f.phy_offset == position))
     }
 
-    /// Like [`Self::header_at`], for a position at which a frame must start. If none does, lists the
-    /// header for repair.
+    /// Reads the frame header at a position at which a frame must start. If there is no valid
+    /// header, checks the log for corruption there, so that the header can be repaired.
     fn expected_header_at(&self, position: u64) -> Result<Option<RaftFrameHeader>, StoreError> {
         let header = self.header_at(position)?;
         if header.is_none() {
@@ -132,8 +133,9 @@ impl MessageStore {
             return Ok(());
         }
 
-        // If the frame is corrupted, this lists it for repair.
         out.truncate(start);
+
+        // If the frame is corrupted, `verify` adds it to the ranges that await repair.
         self.verify(frame.phy_offset..frame.end(), &mut VerifyCursor::default())?;
         Err(StoreError::Damaged(format!(
             "entry {} is damaged, or is not at its position in the log",
@@ -188,7 +190,8 @@ impl MessageStore {
         self.append_state.lock().leader_term.is_some()
     }
 
-    /// Whether the gate is closed and new messages are read back from the log, as after
+    /// Returns true if the store acts as a follower: the gate for `append` is closed, and new
+    /// messages are dispatched by reading them back from the log. See
     /// [`MessageStore::start_dispatching_from_log`].
     pub fn is_following(&self) -> bool {
         self.append_state.lock().leader_term.is_none()
@@ -510,10 +513,12 @@ impl MessageStore {
                 .fetch_min(position, Ordering::Relaxed);
         }
 
-        // Remove the entries from the frame index, and move the watermarks back to `position`.
-        // After an error, the index may lack only some of the entries, so the store cannot go on.
-        // Therefore wait for the disk if an error is temporary.
+        // This is the point of no return. An error from here on would leave the truncation half
+        // done, and so fails the store. Therefore all temporary errors are retried while
+        // `_retrying` lives.
         let _retrying = self.monitored_disk.retry_on(RetriedErrors::AllTemporary);
+
+        // Remove the entries from the frame index, and move the watermarks back to `position`.
         let read_header = |frame_position| self.header_at(frame_position);
         if let Err(error) = self.frame_index()?.truncate_to(position, read_header) {
             drop(state);

@@ -12,22 +12,27 @@ const TRUNCATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl MessageStore {
     /// Truncates the log at `position`, which must be a record boundary. Also truncates the consume
-    /// queues and the index, and saves a new recovery checkpoint. Once the truncation has begun, it
-    /// waits for a failing disk instead of stopping halfway.
+    /// queues and the index, and saves a new recovery checkpoint.
+    ///
+    /// Once the truncation has begun, it waits for a failing disk instead of stopping halfway. It
+    /// stops early only after an error that is not retried, such as a failed sync, or after
+    /// [`Self::stop_waiting_for_disk`].
     ///
     /// # Errors
     ///
     /// If `position` is invalid, pending writes time out, or the store or a file operation fails.
     pub fn truncate_to(&self, position: u64) -> Result<(), StoreError> {
-        // First write and sync the bytes that stay in the log. Some of them may be only in the tail
+        // Phase 1: prepare. Nothing is removed yet, so it is safe to return an error.
+        //
+        // Write and sync the bytes that stay in the log. Some of them may be only in the tail
         // cache, which the truncation empties.
         self.write_before_truncation(position)?;
         self.flush_all_written();
 
-        // Loading a queue needs file descriptors. Once the truncation has begun, it cannot give up,
-        // so it would have to wait for free descriptors. Therefore load all queues now, while a
-        // temporary error can still fail the call without harm. Any other error is ignored here,
-        // because it occurs again when the queues are truncated.
+        // Loading a queue needs file descriptors. Phase 2 would have to wait for free descriptors
+        // with all locks held. Therefore load all queues now, while a temporary error can simply be
+        // returned. Any other error is ignored here, because it occurs again when the queues are
+        // truncated.
         if let Err(error) = self.queues.load_all()
             && (error.is_descriptor_shortage() || error.is_device_error())
         {
@@ -58,6 +63,11 @@ impl MessageStore {
         ignore_disk_full(queues_result)?;
         ignore_disk_full(index_result)?;
 
+        // Phase 2: truncate the queues and the index. This is the point of no return.
+        //
+        // While `_retrying` lives, a file operation that fails with a device error is repeated
+        // until it succeeds. The error paths below are for the errors that are not retried, such as
+        // a full disk or a failed sync.
         let _retrying = self.monitored_disk.retry_on(RetriedErrors::Device);
 
         // Increment `truncation_count`, by which readers detect that their data may be stale.
@@ -94,15 +104,20 @@ impl MessageStore {
             index.truncate_to(position)?;
         }
 
+        // Record that the log will be written again from `position` on, so that a restart does not
+        // assume that the new records there are synced.
         self.flush_state_file.record_truncation(position)?;
         writer.last_record_phy_offset = last_record_position;
 
+        // Phase 3: truncate the log, and save the checkpoint. If truncating the log fails, the
+        // store fails. So from here on, a full disk and a lack of file descriptors are retried too.
         let _retrying_all = self.monitored_disk.retry_on(RetriedErrors::AllTemporary);
         if let Err(error) = self.truncate_commit_log(&mut append_state, position) {
             drop(append_state);
             self.truncation_failed(&error);
             return Err(error);
         }
+
         // Increment `truncation_count` again, because a reader that started during the truncation
         // may also have read removed records.
         self.truncation_count.fetch_add(1, Ordering::AcqRel);
@@ -110,14 +125,16 @@ impl MessageStore {
         self.reset_recovery_checkpoint(&mut checkpoint, last_record_position, are_entries_written)
     }
 
-    /// Makes a truncation that waits for a failing disk give up, now or later. The store then fails.
-    /// Call this before joining a thread that may truncate the log.
+    /// Stops the current truncation and all later ones from waiting for a failing disk. They give
+    /// up at the next error, and the store then fails. Call this before joining a thread that may
+    /// truncate the log.
     pub fn stop_waiting_for_disk(&self) {
         self.monitored_disk.stop_retrying();
     }
 
-    /// Fails the store after a truncation has left removed records in the log's files. If new
-    /// records were written before them, a recovery could mistake them for the rest of the log.
+    /// Fails the store after a truncation has left removed records in the log's files. Otherwise
+    /// new records could be written in front of the leftover records, and a recovery could mistake
+    /// the leftovers for the rest of the log.
     pub(super) fn truncation_failed(&self, error: &StoreError) {
         self.poison(format!("truncate: {}", error_chain(error)));
     }
@@ -282,7 +299,8 @@ impl MessageStore {
         self.truncation_count.fetch_add(1, Ordering::AcqRel);
 
         // If the log will start earlier than it does now, the master will send records again that
-        // this store has already had and deleted. The queues must forget these records first.
+        // this store has already had and deleted. The queues must forget these records first. That
+        // must not stop halfway, so device errors are retried while `_retrying` lives.
         if position < self.log.min_offset() {
             let _retrying = self.monitored_disk.retry_on(RetriedErrors::Device);
             self.queues.rewind_to(position)?;
@@ -290,6 +308,9 @@ impl MessageStore {
 
         // Replace the log's files with an empty one at `position`. Nothing remains to be flushed,
         // neither from this process nor from the broker's previous run.
+        //
+        // A half-replaced log would be unusable, so all temporary errors are retried until
+        // `retrying` is dropped.
         let retrying = self.monitored_disk.retry_on(RetriedErrors::AllTemporary);
         self.flush_state_file.begin(position)?;
         self.previous_run_end_phy_offset.store(0, Ordering::Release);
@@ -414,7 +435,7 @@ impl MessageStore {
         end
     }
 
-    /// The end of the last record that is written completely. May block.
+    /// Returns the log position at which the last completely written record ends. May block.
     ///
     /// # Errors
     ///

@@ -54,7 +54,7 @@ impl MessageStore {
     ///
     /// # Errors
     ///
-    /// The same as for [`MessageStore::writable`], except that a full disk is no error if the
+    /// The same as for [`MessageStore::writable`], except that a full disk is not an error if the
     /// append fits into the reserve.
     #[inline]
     pub fn check_writable(
@@ -280,7 +280,8 @@ impl MessageStore {
             }
 
             // `remove_first` returns false for the only segment of the log, which is never deleted.
-            // If it fails, the segment has still left the log.
+            // Even if the call fails, the segment has left the log. So set `is_expiry_pending`
+            // before returning the error.
             let removal = self.log.remove_first();
             if matches!(removal, Ok(false)) {
                 break;

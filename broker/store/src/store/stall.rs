@@ -9,18 +9,18 @@ use std::sync::atomic::Ordering;
 use crate::error::LogStall;
 use crate::store::MessageStore;
 
-/// What the log is waiting for at one moment. Comparing two samples shows whether the disk has made
-/// progress in between.
+/// A sample of the disk operations that the log is waiting for. Comparing two samples shows whether
+/// the disk has made progress in between.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogProgress {
-    /// The written offset, if records are waiting to be written. It rises with each completed
-    /// write. It is `None` after a write has failed, because such a write does not hang.
+    /// The written offset, which rises with each completed write. `None` if no records are waiting
+    /// to be written. Also `None` after a write has failed, because such a write does not hang.
     pub pending_write: Option<u64>,
-    /// The number of completed syncs, if records are waiting to be synced.
+    /// The number of completed syncs, or `None` if no records are waiting to be synced.
     pub pending_sync: Option<u64>,
-    /// The number of queue and index entries that wait to be written, if they are so many that
-    /// appends are rejected. The number falls when entries are written, but it also rises when
-    /// records that were appended earlier are dispatched.
+    /// The number of queue and index entries that wait to be written. `None` unless that number is
+    /// so high that appends are rejected. The number falls when entries are written, but it also
+    /// rises when records that were appended earlier are dispatched.
     pub pending_dispatch: Option<usize>,
     /// Whether so much data waits for the disk that even the smallest append is rejected.
     pub is_at_limit: bool,

@@ -234,8 +234,8 @@ impl MessageStore {
     #[cold]
     fn dispatch_failed(&self, writer: &mut CommitLogWriterState, error: &StoreError) {
         // Find out whether the error occurred while the records were being read back from the log.
-        // `dispatch` moves `reput_from_offset` past the confirm offset after it has read them, and
-        // before it adds the first of them to its queue.
+        // During that step, `reput_from_offset` is not past the confirm offset. `dispatch` advances
+        // it only when all records are read, just before it adds them to their queues.
         let is_reading_back =
             self.reput_from_offset.load(Ordering::Acquire) <= self.confirm_offset();
         if is_reading_back && error.is_retryable() {
@@ -298,12 +298,13 @@ impl MessageStore {
         // Records may become visible up to the log position `limit`.
         let (limit, is_confirmed_by_replication) = self.visibility_limit();
 
+        // On a master, nothing is read back, and `read_back_from` is `u64::MAX`.
+        let read_back_from = self.reput_from_offset.load(Ordering::Acquire);
+        let is_read_back = read_back_from != u64::MAX;
+
         // Make the batch hold exactly the records that end at or below `limit`, and find the new
         // confirm offset. On a master, the batch may also have records that replication has not
         // confirmed yet. These are held back for a later call.
-        let read_back_from = self.reput_from_offset.load(Ordering::Acquire);
-        // On a master, nothing is read back, and `read_back_from` is `u64::MAX`.
-        let is_read_back = read_back_from != u64::MAX;
         let new_confirm_offset = if is_read_back {
             let end = self.read_back_records(read_back_from, limit, &mut writer.dispatch_batch)?;
             self.reput_from_offset.store(end, Ordering::Release);
@@ -322,6 +323,7 @@ impl MessageStore {
                 .store(limit, Ordering::Release);
         }
 
+        // Add the batch to the queues and the index.
         let has_hidden_records =
             self.push_to_queues(&writer.dispatch_batch, new_confirm_offset, is_read_back)?;
         if let Some(last) = writer.dispatch_batch.last() {

@@ -13,7 +13,7 @@ use crate::fs::disk::{Disk, create_empty, open_or_create, write_all_at};
 use crate::fs::slot_file::DoubleBufferedFile;
 
 /// The maximum number of clock rollbacks that are remembered. A rollback must be remembered until
-/// delivery has caught up with the time that it had reached before the clock was set back.
+/// delivery is back at the point that it had reached before the clock was set back.
 const MAX_ROLLBACKS: usize = 4;
 
 /// How far the delivery of timer messages has progressed. The fields form one consistent state: a
@@ -90,7 +90,7 @@ impl TimerDeliveryProgress {
         fields.into_iter().flat_map(u64::to_be_bytes).collect()
     }
 
-    /// Decodes a progress from its stored form. Returns `None` if `bytes` is too short.
+    /// Decodes the stored form of the delivery progress. Returns `None` if `bytes` is too short.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let mut bytes = bytes.get(..Self::LEN)?;
         Some(Self {
@@ -121,9 +121,9 @@ impl TimerDeliveryProgress {
     /// Whether this progress is ahead of `other`. Both must describe the delivery of the same timer
     /// messages.
     ///
-    /// Each progress is first ranked by the latest time that it has ever reached, even if the clock
-    /// was set back afterwards. So a peer that has delivered beyond this broker's latest time
-    /// counts as ahead, even if the peer does not know of this broker's clock rollbacks.
+    /// The comparison first looks at the latest time that each delivery has ever reached, even if
+    /// the clock was set back afterwards. So a peer that has delivered beyond this broker's latest
+    /// time counts as ahead, even if the peer does not know of this broker's clock rollbacks.
     pub fn is_after(&self, other: &Self) -> bool {
         let key = |progress: &Self| {
             let current = progress.delivered_until();

@@ -181,13 +181,13 @@ impl ApacheTimerWheelFiles {
             Err(e) => return Err(e),
         };
 
-        // The file is sparse, so seek to the next part that has data, rounded down to the start of
-        // a slot. `NXIO` means that no data follows. After any other error, just read on.
         let length = file.metadata()?.len();
         let mut position = 0;
         let mut slot_numbers = Vec::new();
         let mut buffer = vec![0; SLOT * 2048];
         while position < length {
+            // The file is sparse, so seek to the next part that has data, rounded down to the start
+            // of a slot. `NXIO` means that no data follows. After any other error, just read on.
             match rustix::fs::seek(&file, rustix::fs::SeekFrom::Data(position)) {
                 Ok(data_start) => position = data_start - data_start % SLOT as u64,
                 Err(rustix::io::Errno::NXIO) => break,

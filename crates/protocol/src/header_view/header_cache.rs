@@ -107,9 +107,9 @@ impl RemotingHeaderCache {
         if let Some(view) = entry.view_if_same_structure(header) {
             entry.last_missed_header_len = 0;
 
-            // The entry's `send_header` did not match in the fastest case. After enough such misses
-            // in a row, cache `header` as the new send header. The layout of its message properties
-            // gets a new `layout_id`.
+            // The fastest case did not apply, which counts as a miss for the entry's `send_header`.
+            // After enough misses in a row, cache `header` as the new send header, with a new id
+            // for the layout of its message properties.
             let should_replace_send_header = entry.count_send_miss();
             if should_replace_send_header {
                 let layout_id = next_layout_id(&mut self.cached_send_count, slot);
@@ -129,8 +129,8 @@ impl RemotingHeaderCache {
             return RemotingHeaderView::parse_dialect(serialize_type, header, strict_json);
         };
 
-        // Cache a header only if the client seems to repeat it. The sign of that is two full parses
-        // in a row, for this entry, of headers with the same length.
+        // Cache a header only if the client seems to repeat it, that is, if this entry has missed
+        // twice in a row for headers of the same length.
         if header.len() <= MAX_CACHED_HEADER_LEN {
             if entry.last_missed_header_len == header.len() {
                 entry.cache_structure(header, &view, &self.last_header_field_index);

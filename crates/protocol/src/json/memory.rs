@@ -17,19 +17,21 @@ pub(super) const ARRAY_BYTES: usize = 128;
 /// A text is copied into the tree, and from there into the typed body. If an array or object is
 /// converted to text, that copy can have twice the capacity that it needs.
 const TEXT_COPIES: usize = 3;
-/// The additional cost of a byte that can grow. Invalid UTF-8 is replaced by three bytes. If an
-/// object is converted to text, a control character is escaped with six bytes.
+/// The additional cost of a byte of text that may become longer during decoding. An invalid UTF-8
+/// byte is replaced by three bytes. A control character is escaped with six bytes if its object is
+/// converted to text.
 const GROWING_BYTE_BYTES: usize = 16;
 
-/// The copies that references stand for may be this many times as large as the document itself.
-/// This keeps the time and memory for a document proportional to its length.
+/// Each reference (`$ref`) is replaced by a copy of its target. Together, the copies may take this
+/// many times as much memory as the document itself. This keeps the time and memory for a document
+/// proportional to its length.
 const MAX_REFERENCE_GROWTH: usize = 16;
-/// The maximum size of the copies that the references of one document stand for.
+/// The maximum memory for the copies that replace the references of one document.
 const MAX_REFERENCED_BYTES: usize = 64 << 20;
 
-/// Returns an upper bound of the real memory use for an estimate. The real use exceeds the estimate
-/// while a list is moved to a larger allocation, and if the typed body keeps a copy of a part of
-/// the tree.
+/// Converts an estimate of the memory use into an upper bound of the real use. The real use exceeds
+/// the estimate while a list is moved to a larger allocation, and if the typed body keeps a copy of
+/// a part of the tree.
 pub(super) const fn peak_of(estimated_bytes: usize) -> usize {
     estimated_bytes / 2 * 3
 }
@@ -42,7 +44,7 @@ pub(super) fn of_text(text: &[u8]) -> usize {
 }
 
 /// The additional cost of `item` in an array. An empty array or a blank string can become a struct
-/// in the typed body, so they cost as much as an object.
+/// in the typed body. So arrays and blank strings are charged for a struct and for an object.
 pub(super) fn of_slot(item: &Value) -> usize {
     match item {
         Value::Object(_) => STRUCT_SLOT_BYTES,
@@ -65,7 +67,7 @@ pub(super) fn of_tree(value: &Value) -> usize {
     VALUE_BYTES + content_bytes
 }
 
-/// The memory that one request has used, and may use.
+/// Tracks the estimated memory of one request against a limit.
 pub(crate) struct MemoryAllowance {
     used_bytes: usize,
     max_bytes: usize,

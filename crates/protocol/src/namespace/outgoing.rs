@@ -1,8 +1,11 @@
 //! Removes the namespace from the responses and requests that are sent to a remoting client. The
-//! Java client knows its topics and groups by names without a namespace, and compares some received
-//! names with them. These received names are the retry topic of a pulled message, the producer
-//! group of a transaction, the queues of a lock or an assignment, and the topic of a message that
-//! was found by key.
+//! Java client knows its topics and groups by names without a namespace, and compares the following
+//! received names with them:
+//!
+//! - the retry topic of a pulled message
+//! - the producer group of a transaction
+//! - the queues of a lock or an assignment
+//! - the topic of a message that was found by key
 
 use std::convert::Infallible;
 

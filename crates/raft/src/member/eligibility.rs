@@ -53,7 +53,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         self.track_eligibility();
     }
 
-    /// Why this member must not lead now.
+    /// Returns the reason why this member must not lead now, or `None` if it may lead.
     pub fn ineligibility(&self) -> Option<LeaderIneligibility> {
         if self.is_stopping {
             Some(LeaderIneligibility::Retired)

@@ -17,7 +17,7 @@ pub(super) struct ReceivedRaftEntries<'a> {
 }
 
 impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
-    /// Proposes the frames that the broker's send path has appended to the log as Raft entries.
+    /// Proposes a Raft entry for each frame that the broker's send path has appended to the log.
     pub fn propose_pending(&mut self) -> Result<(), RaftMemberError> {
         if self.leadership.is_none() {
             return Ok(());
@@ -248,16 +248,16 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
 /// one.
 #[inline]
 fn batch_len(frames: &[RaftEntryDescriptor]) -> usize {
+    let mut count = 0;
     let mut bytes = 0;
-    frames
-        .iter()
-        .take(MAX_ENTRIES)
-        .take_while(|frame| {
-            bytes += u64::from(frame.frame_len);
-            bytes <= APPEND_BYTES
-        })
-        .count()
-        .max(1)
+    for frame in frames.iter().take(MAX_ENTRIES) {
+        bytes += u64::from(frame.frame_len);
+        if bytes > APPEND_BYTES {
+            break;
+        }
+        count += 1;
+    }
+    usize::max(count, 1)
 }
 
 /// Returns where the committed part of the log ends, or `None` if the entry at the index
@@ -269,8 +269,7 @@ pub(super) fn watermark(log: &impl RaftEntryLog, committed: u64) -> Option<RaftC
     };
     let end_phy_offset = base_offset_if_compacted()
         .or_else(|| log.entry(committed).map(|entry| entry.end()))
-        // Retention may have deleted the entry after the first call of `base_offset_if_compacted`,
-        // so call that closure again.
+        // Retention may have deleted the entry since the first check, so check again.
         .or_else(base_offset_if_compacted)?;
     Some(RaftCommitWatermark {
         index: committed,

@@ -24,10 +24,10 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             return Ok(Err(error));
         }
 
-        // The change must take the next free index of the log. Sends take indexes too: a send gets
-        // an index from the *gate* for each log entry (*frame*) that it appends. So close the gate
-        // until the change is written. The frames that already have an index come before the
-        // change, so propose them first.
+        // The change must take the next free index of the log. But the send path also takes
+        // indices: the proposal gate assigns one to each appended frame. So close the gate until
+        // the change is written. Frames that already have an index precede the change, so propose
+        // them first.
         self.gate.close(RaftProposalRejection::Paused);
         self.propose_frames()?;
         if self.leadership.is_none() {
@@ -137,8 +137,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             return Ok(());
         };
 
-        // The saved configuration (the set of members) already includes all changes up to
-        // `conf_index`. Apply only the later changes.
+        // Apply the membership changes. Skip those that the saved membership already includes,
+        // which are the changes up to `conf_index`.
         for entry in committed_entries {
             let conf_index = self
                 .hard_state()

@@ -133,6 +133,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             return false;
         }
 
+        // Each frame must match its descriptor, and the log must have room for all frames.
         let mut rest = frames;
         for entry in &message.entries {
             let (frame, later_frames) = rest.split_at(entry.frame_len as usize);
@@ -175,8 +176,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     }
 
     /// Whether the leader that sent `append` lacks an entry that this member has committed. This
-    /// never happens in a correct group. The Raft library would not notice the problem, and would
-    /// tell the leader that the logs match up to the commit index.
+    /// never happens in a correct group, but can follow a restore from the wrong backup. The Raft
+    /// library would not notice the problem, and would tell the leader that the logs match up to
+    /// the commit index.
     ///
     /// # Errors
     ///
@@ -344,9 +346,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             message.entries.push(descriptor);
         }
 
-        // Send the last message. If the loop stopped at the first entry, that message is empty by
-        // accident, so drop it. But do send an empty message if the library has produced an append
-        // without entries.
+        // Send the last message, unless it is empty because the loop stopped at the first entry. An
+        // empty message is sent only if the library has asked for an append without entries.
         let is_empty_append_requested = entries.is_empty();
         if is_empty_append_requested || !message.entries.is_empty() {
             self.send(message);

@@ -111,9 +111,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         };
         progress.recent_active = true;
 
-        // A follower with an empty log accepts no entries until it knows where the log starts.
-        // `send_first_membership` tells the follower that. An earlier call may have done so
-        // already. But as long as the follower has acknowledged nothing (`matched` is 0), that
+        // A follower with an empty log accepts no entries until it knows where the log starts,
+        // which `send_first_membership` tells it. That message may have been sent for an earlier
+        // request too. But if the follower has acknowledged nothing yet (`matched` is 0), the
         // earlier message may have been lost.
         let has_empty_log = request.sender_started_with_empty_disk && request.index == 0;
         let may_have_missed_log_start = has_empty_log && progress.matched == 0;
@@ -255,8 +255,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// as a snapshot at index 0. Afterwards the member knows where its log starts, and accepts
     /// entries.
     ///
-    /// The message is ignored if this member does not need the start of its log, or if the sender
-    /// is not the current leader.
+    /// The message is ignored if this member already has entries or knows where its log starts, or
+    /// if the sender is not the current leader.
     pub(super) fn adopt_first_membership(
         &mut self,
         message: &RaftPeerMessage,
@@ -327,9 +327,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             ready.last_index = 0;
         }
 
-        // If the log has entries, discarding them must be reported as a truncation, which is done
-        // after the reset. Note the offset of that truncation now. It is the offset of the log's
-        // *base*, the point before the first entry.
+        // Discarding entries is reported as a truncation at the old start of the log. Remember that
+        // offset now, because the reset below changes it.
         let store = self.raw_node.mut_store();
         let base = store.log.base();
         let truncation_offset = (store.log.last_index() > base.index).then_some(base.phy_offset);

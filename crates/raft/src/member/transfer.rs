@@ -37,6 +37,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             return Err(RaftAdminRequestError::Busy);
         }
 
+        // The successor must be another voter that is eligible to lead, active, recovered and
+        // nearly caught up.
         let raft = &self.raw_node.raft;
         let is_other_voter = raft.prs().conf().voters().contains(to) && to != self.id;
         let progress = match raft.prs().get(to) {
@@ -51,6 +53,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             return Err(RaftAdminRequestError::Lagging { id: to, lag });
         }
 
+        // Stop accepting new frames. `run_follow_ups` carries out the remaining steps.
         self.gate.close(RaftProposalRejection::Paused);
         self.leader_transfer = Some(LeaderTransferState::Draining {
             to,
@@ -67,7 +70,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
 
     /// The number of ticks for which the proposal gate stays closed after the successor was asked
     /// to take over. That request cannot be withdrawn. If the successor takes over after the gate
-    /// has reopened, the sends that were accepted since the reopening have an unknown outcome.
+    /// has reopened, any message that was accepted in between may or may not be committed.
     pub(super) fn takeover_ticks(&self) -> u64 {
         self.election_ticks() / 2
     }
@@ -87,8 +90,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     }
 
     /// Returns the member to which this leader offers the leadership on its own initiative.
-    /// Normally that member is the preferred leader. If this leader is itself no longer eligible to
-    /// lead, that member is the default successor.
+    /// Normally this is the preferred leader. But if this leader has become ineligible to lead, it
+    /// is the result of [`Self::successor`].
     pub(super) fn transferee(&self) -> Option<u64> {
         match self.ineligible_to_lead_since_tick {
             Some(_) => self.successor(),

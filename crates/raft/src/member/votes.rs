@@ -56,7 +56,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     ///
     /// While no leader is known, the minimum timeout should be shorter than usual, namely
     /// [`LEADERLESS_ELECTION_TICKS`]. The library supports just one minimum timeout. So this
-    /// function shortens the wait by treating the difference from the usual minimum as already
+    /// function starts the election timer with the difference between the two minimums already
     /// elapsed.
     pub(super) fn randomize_election_timeout(&mut self, has_timer_fired: bool) {
         let election_ticks = self.election_ticks() as usize;

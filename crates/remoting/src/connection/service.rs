@@ -44,8 +44,8 @@ pub struct ServerConfig {
     pub event_loop: EventLoop,
     /// The memory pool for responses that are forwarded with [`Connection::relay`]. A long response
     /// is read only once memory for it has been reserved from this pool. The response body then
-    /// holds that reservation. Such a connection keeps reading even if its own output is unsent.
-    /// Default: none.
+    /// holds that reservation. A connection with this pool keeps reading, however much of its own
+    /// output is unsent. Default: none.
     pub forwarded_response_pool: Option<MemoryPool>,
     /// Whether peers must authenticate in order to count as identified. If true, a peer is
     /// identified once it has presented a certificate, or once [`Connection::set_identified`] is

@@ -7,7 +7,8 @@ use tokio::time::Instant;
 
 /// How long a connection may handle frames without a pause.
 pub(super) const TIME_SLICE: Duration = Duration::from_millis(2);
-/// Sending a single message is so cheap that the clock is read only once for this many sends.
+/// A request that sends a single message is so cheap that the clock is read only once for this many
+/// of them.
 const SENDS_PER_CLOCK_READ: u32 = 16;
 
 /// The time for which a connection's task has been running since it last waited. The default value
@@ -15,7 +16,8 @@ const SENDS_PER_CLOCK_READ: u32 = 16;
 #[derive(Default)]
 pub(super) struct TimeSlice {
     started_at: Option<Instant>,
-    /// The work since the last [`Self::update`], counted in sends.
+    /// The work since the last [`Self::update`]. The unit is one request that sends a single
+    /// message.
     unmeasured_work: u32,
     is_over: bool,
 }
@@ -46,7 +48,8 @@ impl TimeSlice {
         };
     }
 
-    /// Reads the clock, unless only a few sends have been handled since it was last read.
+    /// Reads the clock, unless only a few cheap send requests have been handled since it was last
+    /// read.
     #[inline]
     pub(super) fn measure(&mut self) {
         if self.unmeasured_work >= SENDS_PER_CLOCK_READ {

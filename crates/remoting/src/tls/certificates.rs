@@ -544,29 +544,7 @@ fn not_after(certificate: &[u8]) -> Option<i64> {
 fn not_after_der(certificate: &[u8]) -> Option<Vec<u8>> {
     yasna::parse_der(certificate, |reader| {
         reader.read_sequence(|outer| {
-            let not_after = outer.next().read_sequence(|body| {
-                let version_tag = yasna::Tag::context(0);
-                let _version =
-                    body.read_optional(|reader| reader.read_tagged(version_tag, |v| v.read_i64()))?;
-                let _serial_number = body.next().read_der()?;
-                let _algorithm = body.next().read_der()?;
-                let _issuer = body.next().read_der()?;
-
-                let not_after = body.next().read_sequence(|validity| {
-                    let _not_before = validity.next().read_der()?;
-                    validity.next().read_der()
-                })?;
-
-                // The parser requires that a sequence is read to its end.
-                let _subject = body.next().read_der()?;
-                let _subject_public_key = body.next().read_der()?;
-                let max_optional_fields = 3;
-                for _ in 0..max_optional_fields {
-                    body.read_optional(|reader| reader.read_der())?;
-                }
-                Ok(not_after)
-            })?;
-
+            let not_after = outer.next().read_sequence(read_not_after)?;
             let _signature_algorithm = outer.next().read_der()?;
             let _signature = outer.next().read_der()?;
             Ok(not_after)
@@ -579,6 +557,30 @@ fn schemes(provider: &CryptoProvider) -> Vec<SignatureScheme> {
     provider
         .signature_verification_algorithms
         .supported_schemes()
+}
+
+/// Reads the signed body of a certificate, and returns the DER encoding of its `notAfter` field.
+fn read_not_after(body: &mut yasna::BERReaderSeq<'_, '_>) -> yasna::ASN1Result<Vec<u8>> {
+    let version_tag = yasna::Tag::context(0);
+    let _version =
+        body.read_optional(|reader| reader.read_tagged(version_tag, |v| v.read_i64()))?;
+    let _serial_number = body.next().read_der()?;
+    let _algorithm = body.next().read_der()?;
+    let _issuer = body.next().read_der()?;
+
+    let not_after = body.next().read_sequence(|validity| {
+        let _not_before = validity.next().read_der()?;
+        validity.next().read_der()
+    })?;
+
+    // The parser requires that a sequence is read to its end.
+    let _subject = body.next().read_der()?;
+    let _subject_public_key = body.next().read_der()?;
+    let max_optional_fields = 3;
+    for _ in 0..max_optional_fields {
+        body.read_optional(|reader| reader.read_der())?;
+    }
+    Ok(not_after)
 }
 
 /// Verifies the chain of a server's certificate, but not the host name in the certificate. Java's

@@ -2,9 +2,9 @@
 //!
 //! The loop works in *rounds*. A round ends when the tasks that were ready at its start have left
 //! the run queue, and tokio has had a chance to poll the sockets. All tasks of one [`TimeShare`]
-//! together may run for [`TIME_PER_ROUND`] in each round. Their further polls are *postponed* to a
-//! later round, in order. If no other task is ready, the next round begins at once, so a user who
-//! is alone still gets all of the time.
+//! together may run for [`TIME_PER_ROUND`] in each round. Once that time is used up, the share's
+//! tasks are *postponed* to a later round, and keep their order. If no other task is ready, the
+//! next round begins at once, so a user who is alone still gets all of the time.
 //!
 //! A poll cannot be interrupted. The time by which a share overruns is deducted from its next
 //! rounds.
@@ -17,8 +17,9 @@ use std::time::Duration;
 
 /// How long the tasks of one share may run in one round.
 pub(super) const TIME_PER_ROUND: Duration = Duration::from_millis(5);
-/// The most time that a share has to make up for. A longer poll has probably waited for the disk,
-/// which is not its user's fault.
+/// The upper bound of a share's used time, and so of the overrun that is deducted from its later
+/// rounds. A poll that takes longer has probably waited for the disk, which is not its user's
+/// fault.
 const MAX_USED_TIME: Duration = Duration::from_millis(200);
 
 /// Identifies a group of tasks that share one time budget, such as the connections of one user.
@@ -28,8 +29,8 @@ pub struct TimeShare(u64);
 impl TimeShare {
     /// The share of tasks that are neither measured nor postponed.
     pub const UNLIMITED: Self = Self(0);
-    /// The share of all connections whose peer has not identified itself yet. It also pays for TLS
-    /// handshakes.
+    /// The share of all connections whose peer has not identified itself yet. TLS handshakes are
+    /// charged to this share too.
     pub const UNIDENTIFIED: Self = Self(1);
 
     /// Returns a share that differs from all others.
@@ -72,7 +73,8 @@ pub(super) struct ReadyTasks {
     run_queue: VecDeque<ReadyTask>,
     /// The number of tasks at the front of `run_queue` that were ready when the round began.
     remaining_in_round: usize,
-    /// The time that counts toward the current round. Shares that have used none have no entry.
+    /// The time that each share has used in the current round, including any overrun from earlier
+    /// rounds. A share that has used no time has no entry.
     used_time: BTreeMap<TimeShare, Duration>,
     /// The tasks that wait until their share has time again. None of these queues is empty.
     postponed: BTreeMap<TimeShare, VecDeque<ReadyTask>>,

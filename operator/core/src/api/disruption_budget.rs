@@ -1,4 +1,4 @@
-//! How many pods Kubernetes may evict at the same time.
+//! Settings that limit how many pods Kubernetes may evict at the same time.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

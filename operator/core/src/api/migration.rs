@@ -1,4 +1,5 @@
-//! A new cluster that replicates from running masters of Apache RocketMQ, and takes over from them.
+//! The settings and the status of a migration, in which a new cluster replicates from running
+//! masters of Apache RocketMQ and then takes over from them.
 
 // The `KubeSchema` derive copies each struct into a function, where `pub` is unreachable.
 #![expect(unreachable_pub)]

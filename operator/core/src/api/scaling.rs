@@ -1,4 +1,4 @@
-//! How broker groups are added and removed.
+//! The settings and the status of the removal of broker groups.
 
 // The `KubeSchema` derive copies each struct into a function, where `pub` is unreachable.
 #![expect(unreachable_pub)]

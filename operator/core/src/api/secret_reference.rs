@@ -1,4 +1,4 @@
-//! References to Kubernetes Secrets, as the whole API writes them.
+//! The types with which the custom resources refer to Kubernetes Secrets.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,4 @@
-//! When a cluster adopts the changes that come with a new operator version.
+//! Settings that control when a cluster adopts the changes that come with a new operator version.
 
 // The `KubeSchema` derive copies each struct into a function, where `pub` is unreachable.
 #![expect(unreachable_pub)]

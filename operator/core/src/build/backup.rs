@@ -79,12 +79,14 @@ pub(super) fn sidecar(cluster: &ValidatedClusterSpec) -> Option<Container> {
         .get_or_insert_default()
         .extend(operator_secret);
 
-    // Mount everything read-only, so that the sidecar cannot damage the store. The only exception
-    // is the volume of the restore drill, into which the sidecar restores a backup as a test.
+    // Mount the volumes read-only, so that the sidecar cannot damage the store.
     let mounts = container.volume_mounts.get_or_insert_default();
     for volume_mount in mounts.iter_mut() {
         volume_mount.read_only = Some(true);
     }
+
+    // The volume of the restore drill is writable, because the sidecar restores a backup into it as
+    // a test.
     if backup.drill.is_some() {
         mounts.push(writable_mount(DRILL_VOLUME, DRILL_DIR));
     }
@@ -111,13 +113,14 @@ pub(super) fn init_container(cluster: &ValidatedClusterSpec) -> Option<Container
     ];
 
     // `--unless` skips the restore if the given file exists. The file comes from a ConfigMap that
-    // is mounted below, and appears once the cluster's initial restore is done. `--when-empty`
-    // makes an exception: even then, the store is restored if no member of the broker's group has
-    // data.
+    // is mounted below, and appears once the cluster's initial restore is done.
     args.push(format!("--unless={RESTORED_DIR}/{RESTORED_KEY}"));
     if cluster.mode == ClusterMode::DLedger {
         args.push("--dledger".to_owned());
     }
+
+    // With `--when-empty`, the store is restored despite `--unless` if no member of the broker's
+    // group has data.
     if cluster.broker.restores_when_empty() {
         args.push(format!("--when-empty={source_namespace}"));
     }

@@ -209,9 +209,8 @@ pub fn broker_dynamic(cluster: &ValidatedClusterSpec, pod: &str) -> BTreeMap<Str
 
 /// Returns the names in `scaleIn.lostBrokerGroups` whose groups have already been removed.
 ///
-/// The remaining brokers are told about a lost broker group only after that group has been removed.
-/// Until then, the remaining brokers do not take over the ordering keys (message groups) that map
-/// to the lost broker group. Messages with these keys keep waiting.
+/// The remaining brokers take over the ordering keys (message groups) of the groups in this list.
+/// Until a lost broker group has been removed, messages with its keys keep waiting.
 fn removed_lost_groups(cluster: &ValidatedClusterSpec) -> Vec<&str> {
     let broker = &cluster.broker;
     let exists = |name: &str| {

@@ -27,6 +27,8 @@ use crate::validate::{FailoverStage, ValidatedClusterSpec};
 /// If every group keeps accepting messages while one of its brokers is evicted, each group has its
 /// own budget. Otherwise, two or three groups share each budget.
 pub(crate) fn budget_of(cluster: &ValidatedClusterSpec, group: i32) -> i32 {
+    // A group keeps accepting messages during an eviction if it elects its master, unless it has
+    // only two brokers and needs both to acknowledge a message.
     let needs_both_brokers = |group: i32| {
         cluster.mode == ClusterMode::MasterSlaveSync
             && cluster.failover.stage(group) == FailoverStage::On(DataDurability::Required)
@@ -189,8 +191,8 @@ fn exclude_given_up(
     }
 
     // Allow `limit` of the remaining pods to be unavailable, but keep a majority of all pods
-    // available. However, never require more than `size - limit` pods, which is the requirement
-    // when no pod is given up.
+    // available. The majority is capped at `size - limit`, so that giving up a pod never makes the
+    // budget stricter.
     let majority = if needs_majority { size / 2 + 1 } else { 0 };
     let min_available = (size - missing - limit).max(majority.min(size - limit));
 

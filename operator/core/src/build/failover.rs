@@ -1,4 +1,5 @@
-//! What failover adds to the configuration files and StatefulSets (`docs/failover.md`).
+//! The settings that failover adds to the configuration files and StatefulSets
+//! (`docs/failover.md`).
 
 use std::collections::BTreeMap;
 
@@ -105,6 +106,8 @@ pub(super) fn stage(cluster: &ValidatedClusterSpec, group: Option<i32>) -> Optio
         Some(FailoverStage::Off) => None,
         Some(FailoverStage::On(_)) => Some("failover".to_owned()),
         Some(FailoverStage::Leaving) => Some("failover ends".to_owned()),
+        // For the name servers, the stage also includes the password generations that the
+        // controller uses. 0 stands for none.
         None => cluster.failover.controllers.map(|count| {
             let (signing_generation, accepted_generation) =
                 if security::controller_requires_signatures(cluster) {

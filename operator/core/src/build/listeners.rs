@@ -163,6 +163,7 @@ pub(super) fn services(cluster: &ValidatedClusterSpec, listener: &ListenerSpec) 
         derive_service(internal, service_type, listener, host.as_deref(), ports)
     };
 
+    // Build the Services for the name servers, for gRPC bootstrap, and for each broker.
     let name_server_port = service_port("remoting", NAME_SERVER_PORT, MAIN, listener.first_port);
     let mut services = vec![listener_service(
         name_server_service(cluster),

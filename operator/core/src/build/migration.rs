@@ -1,4 +1,5 @@
-//! What a migration from Apache RocketMQ adds to the StatefulSets (`docs/migration.md`).
+//! The settings that a migration from Apache RocketMQ adds to the StatefulSets
+//! (`docs/migration.md`).
 
 use crate::validate::ValidatedClusterSpec;
 

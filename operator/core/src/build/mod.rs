@@ -227,9 +227,8 @@ pub fn build(cluster: &ValidatedClusterSpec) -> DesiredKubeObjects {
             .push(stateful_set::broker(cluster, group));
     }
 
-    // `config_maps` and `stateful_sets` are parallel lists so far, and the records at the end of
-    // this function rely on that. The restore ConfigMap has no StatefulSet, so it must come after
-    // the ConfigMaps that have one.
+    // So far, each ConfigMap has the same index as its StatefulSet, and the loop that builds the
+    // records relies on that. The restore ConfigMap has no StatefulSet, so it must come last.
     objects
         .config_maps
         .extend(backup::restore_config_map(cluster));

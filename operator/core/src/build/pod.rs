@@ -389,8 +389,8 @@ fn default_affinity(pod: &PodTemplateParams<'_>) -> Option<Affinity> {
     // A broker avoids the nodes of its own group most strongly, and then the nodes of all other
     // brokers. A name server avoids the nodes of all other name servers.
     //
-    // With `Required`, avoiding the own group (for a name server: the other name servers) is a hard
-    // rule at the end of this function, and so is not repeated as a preference.
+    // With `Required`, a hard rule at the end of this function separates the brokers of a group,
+    // and separates the name servers. The corresponding preferences are then left out.
     let is_required = pod.overrides.anti_affinity == AntiAffinity::Required;
     let is_broker = pod.group.is_some();
     let mut preferred = Vec::new();

@@ -13,7 +13,8 @@ use crate::keys;
 use crate::validate::ValidatedClusterSpec;
 
 /// Compares the spec's *dynamic* config, which brokers accept without a restart, with the values in
-/// the running brokers. Returns one update for each broker that responds and has other values.
+/// the running brokers. Returns one update for each broker that responds and whose values differ
+/// from the spec.
 ///
 /// If a key is not in the spec, there are two cases:
 /// - The key was *removed* from the spec. It is reset to its default once.
@@ -115,13 +116,15 @@ pub(super) fn hold_fences(
 ) -> Option<String> {
     let gate = SafetyGate::new(cluster, observed);
     let mut waiting = None;
-    updates.retain_mut(|update| {
+    for update in updates.iter_mut() {
         let stops_writes = !allows_writes(update.changes.get(PERMISSION));
         if stops_writes && let Err(blocker) = gate.check(GatedStep::Fence(&update.pod, restarts)) {
             update.changes.remove(PERMISSION);
             waiting.get_or_insert(blocker.why);
         }
-        !update.changes.is_empty()
-    });
+    }
+
+    // Drop the updates that contained only a fence.
+    updates.retain(|update| !update.changes.is_empty());
     waiting
 }

@@ -96,8 +96,8 @@ pub(super) fn recorded_stage(observed: &ObservedCluster, set: &str) -> FailoverS
     }
 }
 
-/// Completes `cluster`, which so far reflects only the spec, with the progress of turning failover
-/// on or off. Earlier reconciles have made that progress, which consists of:
+/// Stores in `cluster` how far earlier reconciles have come in turning failover on or off. That
+/// progress consists of:
 /// - the failover stage of each group;
 /// - whether any broker still sends unsigned requests;
 /// - the number of name servers that host the controller. The controller elects the masters.
@@ -281,8 +281,9 @@ fn rollout_message(change_text: &str, wait_reason: Option<String>) -> String {
     }
 }
 
-/// Whether a broker of the group has seen an election. If so, the group cannot use fixed roles. If
-/// `stage` is `Leaving`, only the slaves are checked. Otherwise only the first broker is checked.
+/// Whether the group has held an election that keeps it from returning to fixed roles. If `stage`
+/// is `Leaving`, this is the case if a slave has seen an election. In the other stages, it is the
+/// case if the first broker has seen one.
 fn has_seen_election(
     observed: &ObservedCluster,
     group: &ObservedBrokerGroup,
@@ -368,9 +369,9 @@ fn turn_on(
     let Some((_, controller)) = observed.controller() else {
         return Err(NO_CONTROLLER.to_owned());
     };
-    // The controller must not have any state for this group. Such state would include the in-sync
-    // set of an earlier election. That set is stale: it does not show which brokers have the
-    // messages that were sent while the group had fixed roles.
+    // The controller must first forget any earlier election of this group. The in-sync set of that
+    // election is stale: it does not show which brokers have the messages that were sent while the
+    // group had fixed roles.
     if controller
         .iter()
         .any(|row| row.broker_name == group.name && row.state.is_some())

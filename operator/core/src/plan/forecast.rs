@@ -62,21 +62,22 @@ pub fn forecast(
     let live_records =
         StatefulSetRecord::read_all(live.iter().map(|stateful_set| &stateful_set.metadata));
 
-    // `pods_to_remove` starts with all pods of the old spec, and the loop takes out each pod that
-    // the new spec keeps. For such a pod, collect the reasons for a restart. A pod that only the
-    // new spec has is created.
+    // A pod that only the new spec has is created. A pod that both specs have is taken out of
+    // `pods_to_remove`, so that only the removed pods are left there after the loop.
     for (pod, stateful_set) in new_pods {
         if pods_to_remove.remove(&pod).is_none() {
             forecast.created.push(pod);
             continue;
         }
 
+        // The pod stays. It restarts if a static config key changes.
         let old_config = old_objects.config_of(&pod).unwrap_or_default();
         let new_config = new_objects.config_of(&pod).unwrap_or_default();
 
         let changed = changed_keys(old_config, new_config);
         let mut restart_reasons = changed.needing_restart;
 
+        // It also restarts if its pod template or its storage class changes.
         let old_settings = old_objects
             .records
             .get(&stateful_set)
@@ -96,9 +97,9 @@ pub fn forecast(
 
         // A newer operator version may build other pod settings from the same spec. The operator
         // holds that update back (`pending_update`) until it is this cluster's turn. But it applies
-        // the update at once if the user's change restarts the pods anyway. That is the case if the
-        // new spec differs from the spec that the live pods have, and also yields other pod
-        // settings than the old spec.
+        // the update at once if the user's change restarts the pods anyway. That is the case if two
+        // conditions hold: the new spec is not the one from which the live pods were built, and the
+        // old and the new spec yield different pod settings.
         if let Some(live_record) = live_records.get(&stateful_set)
             && live_record.pending_update.is_some()
             && let Some(new_settings) = new_settings
@@ -227,15 +228,19 @@ fn changed_keys(old_file: &str, new_file: &str) -> ChangedConfigKeys {
         [static_lines.collect(), lines.collect()]
     }
 
-    let old_sections = sections(old_file);
-    let new_sections = sections(new_file);
-    let [needing_restart, dynamic] = [0, 1].map(|section| {
-        let lines = old_sections[section].symmetric_difference(&new_sections[section]);
+    fn differing_keys<'a>(
+        old_lines: &BTreeSet<&'a str>,
+        new_lines: &BTreeSet<&'a str>,
+    ) -> Vec<String> {
+        let lines = old_lines.symmetric_difference(new_lines);
         let keys = lines.filter_map(|line| Some(line.split_once('=')?.0.to_owned()));
         BTreeSet::from_iter(keys).into_iter().collect()
-    });
+    }
+
+    let [old_static, old_dynamic] = sections(old_file);
+    let [new_static, new_dynamic] = sections(new_file);
     ChangedConfigKeys {
-        needing_restart,
-        dynamic,
+        needing_restart: differing_keys(&old_static, &new_static),
+        dynamic: differing_keys(&old_dynamic, &new_dynamic),
     }
 }

@@ -26,7 +26,7 @@ pub(super) enum GatedStep<'a> {
     /// Stop a pod, for whatever reason. If the pod's volume claim is being deleted, stopping the
     /// pod also deletes the volume.
     StopPod(&'a DesiredPod),
-    /// Stop several pods of this StatefulSet at once, or one of them permanently.
+    /// Stop several pods of this StatefulSet at once, or stop one of its pods permanently.
     StopPods(&'a str),
     /// Restart a broker.
     RestartBroker(&'a DesiredPod, &'a ObservedPod),
@@ -44,7 +44,7 @@ pub(super) enum GatedStep<'a> {
     CloseGroup(i32),
     /// Move the queues of a group's topics to other groups.
     MoveQueues(i32),
-    /// Delete a closed group.
+    /// Delete a group that no longer accepts messages, once its messages are consumed.
     RemoveGroup(i32),
     /// Delete a group without draining it.
     DiscardGroup(i32),
@@ -67,7 +67,7 @@ pub(super) enum GatedStep<'a> {
     ChangeTls(&'a ValidatedTlsSpec),
 }
 
-/// What a step would put at risk.
+/// The harm that a step could do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StepRisk {
     /// The step risks losing the majority that elects a master.
@@ -95,7 +95,7 @@ pub(super) enum StepRisk {
 pub(super) struct StepBlocker {
     pub(super) risk: StepRisk,
     pub(super) why: String,
-    /// What the user has to do; `None` if waiting is enough.
+    /// The action that the user has to take; `None` if waiting is enough.
     pub(super) remedy: Option<String>,
 }
 
@@ -249,8 +249,8 @@ impl<'a> SafetyGate<'a> {
     }
 
     /// Checks that restarting a broker of `group` does not spread settings with which a test send
-    /// has failed. While the test send fails in any group, only brokers of a failing group may
-    /// restart. Even those brokers may restart only with settings that differ from the failed ones.
+    /// has failed. While the test send fails in any group, a broker may restart only if its own
+    /// group is failing, and the spec has changed since that group last passed the test.
     fn check_spreads_no_send_failure(&self, group: i32) -> Result<(), StepBlocker> {
         let failure = self.cluster.rollout.send_failures.get(&group);
         match send_check::waiting(self.cluster) {

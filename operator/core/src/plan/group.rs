@@ -73,7 +73,7 @@ pub struct ObservedFailoverGroup {
     pub has_controller: bool,
     /// Whether the master rejects messages, because no slave is in sync.
     pub refuses_sends: bool,
-    /// Why there is no master, and the remedy.
+    /// If the group has no master, a text that gives the reason and the remedy.
     pub problem: Option<String>,
 }
 
@@ -150,7 +150,7 @@ impl ObservedBrokerGroup {
         };
 
         if cluster.mode == ClusterMode::DLedger {
-            state.observe_members(cluster, &pods);
+            state.observe_dledger(cluster, &pods);
         } else if cluster.failover.stage(group) == FailoverStage::Off {
             state.observe_fixed_roles(cluster, &pods);
         } else {
@@ -215,8 +215,8 @@ impl ObservedBrokerGroup {
         }
 
         // A synchronous master acknowledges no messages while none of its slaves is in sync, so
-        // detect that situation. The master also counts as synchronous if only its running config
-        // says so, because the master keeps its old `brokerRole` after a change of the spec's mode,
+        // detect that situation. The master counts as synchronous if either the spec or its running
+        // config says so. After the spec's mode changes, the master keeps its old `brokerRole`
         // until it restarts.
         let running_role = first_server.and_then(|server| server.values.get("brokerRole"));
         let is_synchronous = cluster.mode == ClusterMode::MasterSlaveSync
@@ -301,7 +301,7 @@ impl ObservedBrokerGroup {
 
     /// Fills in the state of a dledger group, from the report of the group's leader. `pods` holds
     /// each broker's ordinal and, if it exists, its pod.
-    fn observe_members(
+    fn observe_dledger(
         &mut self,
         cluster: &ValidatedClusterSpec,
         pods: &[(i32, Option<&ObservedPod>)],
@@ -434,7 +434,7 @@ impl ObservedReplica {
 
         // A slave is in sync if the controller lists it as in sync, and the slave's own report
         // agrees. The report must say that the slave follows the master of the current epoch. It
-        // must also say that the slave is sure to have lost nothing that it has acknowledged
+        // must also confirm that the slave still has every message that it has acknowledged
         // (`is_trusted`).
         let is_in_sync_slave = group_state.in_sync.contains(&report.id)
             && report.activity == ReplicaActivityInEpoch::Following

@@ -38,8 +38,8 @@ pub(super) struct ImageCheckPlan {
     pub(super) refusal: Option<RejectedSpecChange>,
 }
 
-/// After a rollback, the operator creates a pod that checks whether the cause of the rollback is
-/// gone. This function returns the refusal to report if Kubernetes rejects that pod.
+/// Returns the refusal to report if Kubernetes rejects a start check pod. The operator creates such
+/// a pod after a rollback, to check whether the cause of the rollback is gone.
 pub fn start_check_refused(pod: &Pod, why: &str) -> RejectedSpecChange {
     RejectedSpecChange {
         reason: RefusalReason::RolledBack,
@@ -101,7 +101,7 @@ pub(super) fn decide(
 
         if needs_check(&old_settings, &new_settings, &has_worked_before) {
             // StatefulSets that need an identical check pod share it. So there is one pod for the
-            // name servers, and one for each placement of brokers.
+            // name servers, and one for each set of brokers that have the same scheduling settings.
             let pod = image_check_pod(cluster, &stateful_set);
             if !check_pods.contains(&pod) {
                 check_pods.push(pod);

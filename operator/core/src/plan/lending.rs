@@ -1,4 +1,4 @@
-//! While a broker is down, *lends* its Service to the other brokers of its group: the Service then
+//! *Lends* the Service of a broker that is down to the other brokers of its group: the Service then
 //! routes to those brokers. This is done only in groups that elect their master. Stock clients keep
 //! using a broker's address for up to 30 s. Lending keeps that address working, because every
 //! member forwards requests to the master.
@@ -202,12 +202,13 @@ fn candidate(
 /// Returns an `ElectionWatch` for each group that has at least one candidate, and at least one
 /// Service that would be redirected to the winner of an election.
 pub fn election_watches(plan: &ReconcilePlan, observed: &ObservedCluster) -> Vec<ElectionWatch> {
-    let watch_of = |group: ObservedBrokerGroup| {
+    let mut watches = Vec::new();
+    for group in lending_groups(&plan.cluster, observed) {
         let pods = group.brokers.iter().filter_map(|b| observed.pod(&b.pod));
 
-        // Split the pods into two sets. The first set has the current master and the unresponsive
-        // pods. Their Services will be redirected to the winner of the election. The second set has
-        // the candidates. Each Service has the same name as its pod.
+        // The Services of the current master and of the unresponsive pods will be redirected to the
+        // winner of the election. Each Service has the same name as its pod. The other pods are the
+        // candidates.
         let (replaceable_pods, other_pods): (Vec<_>, Vec<_>) =
             pods.partition(|pod| is_silent(pod) || group.master.as_ref() == Some(&pod.name));
         let candidates = other_pods
@@ -221,9 +222,9 @@ pub fn election_watches(plan: &ReconcilePlan, observed: &ObservedCluster) -> Vec
                 .map(|pod| pod.name.clone())
                 .collect(),
         };
-        (!watch.candidates.is_empty() && !watch.services.is_empty()).then_some(watch)
-    };
-
-    let groups = lending_groups(&plan.cluster, observed);
-    groups.filter_map(watch_of).collect()
+        if !watch.candidates.is_empty() && !watch.services.is_empty() {
+            watches.push(watch);
+        }
+    }
+    watches
 }

@@ -103,7 +103,7 @@ pub struct SourceConfigUpdate {
 pub struct MigrationPlan {
     pub updates: Vec<SourceConfigUpdate>,
     pub rows: Vec<MigrationStatus>,
-    /// What a takeover is waiting for.
+    /// The reason why a takeover is waiting, if one is.
     pub waiting: Option<String>,
 }
 
@@ -114,9 +114,9 @@ impl MigrationPlan {
     }
 }
 
-/// Returns the migration stage of an existing group. There are two sources for the stage: the
-/// group's record, and the role in the config file of the group's first broker. The config file
-/// takes precedence, because the operator applies config files before records.
+/// Returns the migration stage of an existing group. The stage is stored in two places: the group's
+/// record, and the role in the config file of the group's first broker. The config file takes
+/// precedence, because the operator applies config files before records.
 fn recorded_stage(cluster: &str, observed: &ObservedCluster, group: i32) -> Option<MigrationStage> {
     let set = names::broker_group(cluster, group);
     let stage_in_record = observed
@@ -497,8 +497,8 @@ impl GroupMigrationPlanner<'_> {
         }
 
         // The takeover will change some config keys of the source. Record their original values in
-        // the stage, so that a cancelled takeover can restore them. The keys are not changed before
-        // the next reconcile, so the original values are saved first.
+        // the stage, so that a cancelled takeover can restore them. Only the next reconcile changes
+        // the keys, so the original values are stored before any of them changes.
         let stage = MigrationStage::Closing {
             since: self.observed.now.as_second(),
             before: source.keys.clone(),
@@ -679,12 +679,12 @@ impl ObservedCluster {
         }
     }
 
-    /// During a migration, the brokers of a group copy the log of their old master (`source`).
-    /// Checks that these brokers have the source's oldest messages, and enough disk space to keep
-    /// those messages. The error tells the user what to do.
+    /// Checks that the brokers of a migrating group have the oldest messages of their old master
+    /// (`source`), and enough disk space to keep those messages. The error tells the user what to
+    /// do.
     ///
     /// The first broker (ordinal 0) is always checked. The other brokers may become the master
-    /// later, so they are checked too. The exception is a pod that the user has marked as ignored.
+    /// later, so they are checked too, unless the user has marked their pods as ignored.
     pub(super) fn check_oldest_messages_kept(
         &self,
         group: i32,
@@ -732,9 +732,9 @@ impl ObservedCluster {
         }
     }
 
-    /// Whether the broker in `pod` still replicates from its source, but lacks the source's oldest
-    /// messages. The source must have all of the broker's messages, so deleting the volume of such
-    /// a broker loses nothing.
+    /// Whether the broker in `pod` holds a partial copy of its source's log: the broker still
+    /// replicates from the source, lacks the source's oldest messages, and has no message that the
+    /// source lacks. Deleting the volume of such a broker loses nothing.
     pub(super) fn is_partial_copy_of_source(
         &self,
         cluster: &ValidatedClusterSpec,

@@ -22,7 +22,7 @@ use crate::record::{
 };
 use crate::validate::{PasswordRotation, ValidatedClusterSpec, ValidatedTlsSpec};
 
-/// What the operator has observed of a cluster.
+/// The state of a cluster, as the operator has observed it.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ObservedCluster {
     /// The time at which the cluster was observed.
@@ -160,8 +160,8 @@ impl ObservedCluster {
         })
     }
 
-    /// Returns the current size of a StatefulSet that must be resized to `desired_size`. Returns
-    /// `None` if the StatefulSet can be set to `desired_size` immediately.
+    /// Returns the size from which a StatefulSet is resized to `desired_size`. This is normally its
+    /// recorded size. Returns `None` if the StatefulSet can be set to `desired_size` immediately.
     ///
     /// If the StatefulSet's record is lost, the current size is derived from the existing pods and
     /// claims. Without this fallback, the surplus pods would all be stopped at once. The derived
@@ -273,7 +273,7 @@ impl ObservedClaim {
     }
 }
 
-/// What Kubernetes reports about the console.
+/// The state of the console, as Kubernetes reports it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ObservedConsole {
     /// Whether at least one console pod is available.
@@ -306,7 +306,7 @@ pub struct ObservedPod {
     /// The image of the pod's server container.
     pub image: Option<String>,
     pub ready: bool,
-    /// When `ready` last changed, if that is known.
+    /// The time at which `ready` last changed, if that is known.
     pub ready_changed: Option<Timestamp>,
     pub terminating: bool,
     /// Why Kubernetes cannot run the pod or one of its containers: for example an image that cannot
@@ -394,8 +394,8 @@ pub enum PodRestartUrgency {
     Now,
 }
 
-/// What a name server or broker reports about itself. For a broker, this also includes what the
-/// name servers report about that broker.
+/// The status that a name server or broker reports. For a broker, it also includes the name
+/// servers' information about that broker.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ObservedServerStatus {
     /// The hash of the configuration file with which the server started.
@@ -438,7 +438,7 @@ pub struct ObservedServerStatus {
     pub controller: Option<Vec<BrokerGroupFailoverStatus>>,
 }
 
-/// What a broker's backup sidecar reports in response to `GET /backups`.
+/// The response of a broker's backup sidecar to `GET /backups`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct BackupAgentReport {
@@ -447,7 +447,7 @@ pub struct BackupAgentReport {
     pub overdue: Option<String>,
     /// The result of the last restore drill that has finished.
     pub drill: Option<RestoreDrillResult>,
-    /// When the store was filled from a backup, in milliseconds since 1970.
+    /// The time at which the store was filled from a backup, in milliseconds since 1970.
     pub restored_at: Option<i64>,
 }
 
@@ -455,14 +455,14 @@ pub struct BackupAgentReport {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RestoreDrillResult {
-    /// When the drill ended, in milliseconds since 1970.
+    /// The time at which the drill ended, in milliseconds since 1970.
     pub time: i64,
     pub duration_ms: i64,
     /// Why the drill failed, if it did.
     pub error: Option<String>,
 }
 
-/// What a broker reports about its role and its group.
+/// A broker's report on its role and its group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum ReplicationStatus {
     #[default]
@@ -491,7 +491,7 @@ pub struct ObservedSlave {
     pub in_sync: bool,
 }
 
-/// What a member of a dledger group reports about the group.
+/// The state of a dledger group, as one of its members reports it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ObservedRaftMember {
     /// `dLegerSelfId`.

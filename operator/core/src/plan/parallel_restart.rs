@@ -83,6 +83,8 @@ pub(super) fn choose(
         // A group stops accepting messages while its master restarts, and in synchronous mode also
         // while its slave restarts.
         let interrupts_group = candidate.is_master || cluster.mode == ClusterMode::MasterSlaveSync;
+
+        // The first candidate always restarts. Each further one must meet all conditions.
         let parallel_restart = GatedStep::RestartInParallel {
             group: candidate.group,
             others: &interrupted_groups,

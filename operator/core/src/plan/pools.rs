@@ -58,9 +58,9 @@ impl ObservedClaim {
     }
 }
 
-/// A *pool* holds the pod and storage settings that several broker groups share. This function
-/// stores three things in `cluster`: the broker groups that exist, the pool that each group uses
-/// for now, and the volumes to replace.
+/// Stores three things in `cluster`: the broker groups that exist, the pool that each group uses
+/// for now, and the volumes to replace. A *pool* holds the pod and storage settings that several
+/// broker groups share.
 ///
 /// A group normally gets the pool that the spec assigns to it. But if that pool has a different
 /// storage class than the group's volumes, the group has to *move*: its volumes are replaced. Until
@@ -138,8 +138,8 @@ fn choose_pool(
 
     // New volumes must be as large as the volumes that they replace: a replica on a smaller volume
     // would delete unread messages, and still count as in sync. If the spec asks for less, the move
-    // is refused below. But a group without a fallback pool gets the wanted pool even then, so give
-    // that pool the old size.
+    // is refused below. A group without a fallback pool still gets the wanted pool after that
+    // refusal, so raise the size in the wanted pool to the old size.
     let desired_size = cluster.broker.storage_of(group).size;
     let larger_old_size = volumes
         .largest_replaced_size()
@@ -168,6 +168,7 @@ fn choose_pool(
         return fallback_pool.map_or(wanted_pool, |pool| Arc::new(pool.into_owned()));
     }
 
+    // A move also waits until no other group is moving, and this group elects its master.
     let can_move_now = is_this_groups_turn && has_running_elections(cluster, observed, group);
     let must_wait = volumes.has_to_move() && !can_move_now;
     if must_wait && let Some(fallback_pool) = fallback_pool {
@@ -330,7 +331,7 @@ impl<'a> GroupVolumes<'a> {
     }
 
     /// Whether some bound claims have the desired storage class and others have a different one.
-    /// Only claims that the operator has created count.
+    /// Claims that the operator did not create are ignored.
     fn is_mixed(&self) -> bool {
         let mut claims = self.bound.iter();
         self.has_to_move()
@@ -375,9 +376,9 @@ pub(super) fn remedy_for_handover(cluster: &ValidatedClusterSpec) -> Option<&'st
     }
 }
 
-/// Whether the group is configured to elect its master. A result of true stays valid during the
-/// group's whole move to another storage class. The reason is that the move leaves pods outdated,
-/// and the operator does not turn failover off while pods are outdated.
+/// Whether the group is configured to elect its master. If so, it stays configured that way
+/// throughout a move to another storage class, because the move leaves pods outdated, and the
+/// operator does not turn failover off while pods are outdated.
 fn is_configured_to_elect(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,

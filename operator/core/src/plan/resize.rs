@@ -74,8 +74,8 @@ pub(super) fn plan_resize(
             continue;
         }
 
-        // `next_size` derives the group's pods from `cluster`. So store the current size first,
-        // which makes it see all pods that exist now.
+        // `next_size` derives the group's pods from `cluster`. Store the current size there first,
+        // so that `next_size` sees all pods that exist now.
         cluster
             .broker
             .interim_group_sizes
@@ -140,8 +140,8 @@ fn next_size(
     }
 }
 
-/// What a pod of a dledger group still needs before the group's size can change further. This
-/// applies only to pods that remain in the group after the resize.
+/// The condition that a pod of a dledger group has yet to meet before the group's size can change
+/// further. This applies only to pods that remain in the group after the resize.
 enum StayingPodNeed {
     /// The leader has to add the pod as a member.
     Membership {

@@ -2,10 +2,11 @@
 //! that was removed.
 //!
 //! A StatefulSet is deleted in two cases: when its cluster is deleted, and when its broker group is
-//! removed. But it has only one retention policy for its volume claims. That policy follows
-//! `storage.whenDeleted` until the safety gate allows the removal of the group. Then the group is
-//! *released*: the policy changes to `storage.whenScaled`, and the group's claims get
-//! [`ANNOTATION_RELEASED`]. The operator deletes the StatefulSet once it has observed both changes.
+//! removed. But it has only one retention policy for its volume claims, which applies in both
+//! cases. That policy follows `storage.whenDeleted` until the safety gate allows the removal of the
+//! group. Then the group is *released*: the policy changes to `storage.whenScaled`, and the group's
+//! claims get [`ANNOTATION_RELEASED`]. The operator deletes the StatefulSet once it has observed
+//! both changes.
 //!
 //! A claim without that annotation may hold unread messages. So the operator starts and drains the
 //! claim's group, even if the group's StatefulSet is gone. The claims of a new group have the
@@ -114,9 +115,9 @@ impl ObservedClaim {
         // If the policy deletes the claims, add the RocketCluster as a second owner. The claim then
         // survives if somebody deletes only the StatefulSet.
         //
-        // The exception is a claim that still belongs to a former StatefulSet or RocketCluster, and
-        // not to the live StatefulSet. Such a claim is about to be deleted with its former owner,
-        // and must not be adopted.
+        // Do not adopt a claim that still belongs to a former StatefulSet or RocketCluster, unless
+        // the live StatefulSet owns it too. Such a claim is about to be deleted with its former
+        // owner.
         let may_adopt =
             self.owners().any(is_live_set) || !self.is_deleted_with_other_owner(cluster);
         if deletes_claims(set)
@@ -346,8 +347,8 @@ pub(super) fn apply(
         let is_group_new = close_reason == Some(&BrokerGroupCloseReason::New);
         let is_released = is_group_removed || is_group_new;
 
-        // A `ClaimRecord` serves to resume a group. So a group gets a record only if it has been
-        // ready at some time, and if its claims are not released.
+        // A `ClaimRecord` serves to resume a group. So the claims get a record only if the group
+        // has been ready at some time, and they are not released.
         let claim_record = match group {
             Some(group) if !is_released && has_ever_been_ready(observed, &name, group) => {
                 desired_claim_record(cluster, &objects.records, &name, group, last_good)
@@ -355,6 +356,7 @@ pub(super) fn apply(
             _ => None,
         };
 
+        // Compare each claim with the record, the owners and the released mark that it should have.
         let replicas = objects
             .records
             .get(&name)
@@ -370,7 +372,7 @@ pub(super) fn apply(
 
             // A pod is *surplus* if its ordinal is beyond the desired replicas. Under the policy
             // `Delete`, the claim of a surplus pod is deleted with that pod. If the pod is already
-            // gone, this applies only to a claim that still names the pod as an owner.
+            // gone, its claim is deleted only if the claim still names the pod as an owner.
             let is_surplus_pod = names::ordinal_of(pod).is_some_and(|ordinal| ordinal >= replicas);
             let is_deleted_with_pod = storage.when_scaled == VolumeRetentionPolicy::Delete
                 && is_surplus_pod

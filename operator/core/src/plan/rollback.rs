@@ -46,8 +46,8 @@ const START_DEADLINE_SECONDS: i64 = 300;
 /// The grace period for a broker group whose pods are healthy, but which fails its send check. A
 /// send check sends a test message through the group.
 const SEND_DEADLINE_SECONDS: i64 = 60;
-/// The reasons in a Kubernetes pod status that do not indicate a crash: the pod has no node, or its
-/// node has rejected or stopped the pod. `OutOf` is the prefix of several reasons.
+/// The reasons in a Kubernetes pod status that say that the pod has no node, or that its node has
+/// rejected or stopped it. Such a pod has not crashed. `OutOf` is the prefix of several reasons.
 const NOT_CRASHES: [&str; 10] = [
     "Unschedulable",
     "SchedulingGated",
@@ -115,9 +115,8 @@ impl RevertibleSettings {
     /// settings.
     fn restore(self, cluster: &mut ValidatedClusterSpec, component: ClusterComponent) {
         // A rollback changes the pods, so it must change the hash of the spec too. Otherwise the
-        // operator would attribute the changed pods to a new operator version. The changes of a new
-        // version reach the clusters one after another, so the rollback would have to wait for this
-        // cluster's turn.
+        // operator would mistake the rollback for a change from a new operator version, and would
+        // delay it until this cluster's turn in the upgrade queue.
         let mark_rolled_back = |spec_hash: &mut String| {
             *spec_hash = config_hash(format!("{spec_hash} back").as_bytes())
         };
@@ -282,15 +281,6 @@ fn irreversible_fingerprints(
     config: &BTreeMap<String, String>,
     pod: &PodOverrides,
 ) -> BTreeMap<String, String> {
-    let config_with_keys_containing = |substrings: &[&str]| {
-        let is_match = |key: &str| {
-            substrings
-                .iter()
-                .any(|substring| key.to_lowercase().contains(substring))
-        };
-        BTreeMap::from_iter(config.iter().filter(|(key, _)| is_match(key)))
-    };
-
     // An environment variable also counts as a security setting if its value contains one of the
     // `SECURITY_KEYS`. For example, `JAVA_OPT` may contain options for TLS or permissions.
     let security_variables = Vec::from_iter(pod.env.iter().filter(|env| {
@@ -299,7 +289,7 @@ fn irreversible_fingerprints(
     }));
     let security = json!({
         "settings": cluster.security.fingerprint_fields(),
-        "config": config_with_keys_containing(&SECURITY_KEYS),
+        "config": config_with_keys_containing(config, &SECURITY_KEYS),
         "env": security_variables,
         "serviceAccountName": pod.service_account_name,
     });
@@ -310,13 +300,28 @@ fn irreversible_fingerprints(
         "hasFailover": cluster.failover.is_wanted(),
         "migration": cluster.broker.migration.as_ref().map(|migration| &migration.spec),
     });
-    let store_format = json!({"config": config_with_keys_containing(&STORE_FORMAT_KEYS)});
+    let store_format = json!({"config": config_with_keys_containing(config, &STORE_FORMAT_KEYS)});
 
     BTreeMap::from([
         ("security".to_owned(), fingerprint(&security)),
         ("membership".to_owned(), fingerprint(&membership)),
         ("store format".to_owned(), fingerprint(&store_format)),
     ])
+}
+
+/// Returns the entries of `config` whose keys, in lower case, contain one of the `substrings`.
+fn config_with_keys_containing<'a>(
+    config: &'a BTreeMap<String, String>,
+    substrings: &[&str],
+) -> BTreeMap<&'a String, &'a String> {
+    let mut entries = BTreeMap::new();
+    for (key, value) in config {
+        let lower_case_key = key.to_lowercase();
+        if substrings.iter().any(|part| lower_case_key.contains(part)) {
+            entries.insert(key, value);
+        }
+    }
+    entries
 }
 
 /// Returns the pools of all broker groups. Consecutive groups with the same pool share one entry.
@@ -428,9 +433,9 @@ impl RolloutGuard {
         guard.retry_if_cause_is_gone(cluster, observed);
         guard.apply_rollbacks(cluster);
 
-        // A *send check* sends a test message through a broker group. Evaluating the send checks
-        // needs the hash of the brokers' spec. A rollback changes that hash, so evaluate the checks
-        // and save the hash only after the rollbacks have been applied.
+        // Evaluate the send checks, which send a test message through each broker group. This must
+        // come after `apply_rollbacks`, because it uses the hash of the brokers' spec, and a
+        // rollback changes that hash. The hash is saved only now for the same reason.
         cluster.rollout.send_failures = send_check::failures(cluster, observed, &guard.record);
         guard
             .broker_spec_hash
@@ -556,7 +561,7 @@ impl RolloutGuard {
         })
     }
 
-    /// Whether all pods of a component were healthy with this image.
+    /// Whether this image belongs to the last good settings of the name servers or of the brokers.
     pub(super) fn is_good(&self, image: &str) -> bool {
         let mut good_settings = self
             .record
@@ -621,8 +626,8 @@ impl RolloutGuard {
                 let current = desired.with_applied_images(applied);
 
                 // If the name servers are rolled back, roll the brokers back too, instead of trying
-                // the brokers' part of the same change. For the name servers themselves, this does
-                // nothing, because `name_server_rollback` is still `None` when they are reviewed.
+                // the brokers' part of the same change. `name_server_rollback` is still `None`
+                // while the name servers are reviewed, so this affects only the brokers.
                 if record.rollback.is_none() && record.can_roll_back(&current) {
                     record.rollback.clone_from(&name_server_rollback);
                 }
@@ -853,6 +858,8 @@ impl ComponentRolloutRecord {
             return None;
         }
 
+        // The pod has not recovered in time. If the change cannot be undone, only report the
+        // failure.
         if let Some(setting) = good.irreversible_change(&current, self.has_run_other_image) {
             return Some(RejectedSpecChange {
                 reason: RefusalReason::RollbackRefused,
@@ -992,7 +999,7 @@ impl<'a> ComponentState<'a> {
             && (self.roll.outdated.is_empty() || is_current())
     }
 
-    /// Returns the observed pod, unless it is known to have older settings.
+    /// Returns the observed pod if it has the current settings.
     fn current_pod(&self, desired: &DesiredPod) -> Option<&'a ObservedPod> {
         let revision = target_revision(self.observed.stateful_set(&desired.stateful_set))?;
         let pod = self.observed.pod(&desired.pod)?;
@@ -1002,8 +1009,8 @@ impl<'a> ComponentState<'a> {
     /// Returns the clearest sign that the current settings do not work, which is the failure with
     /// the shortest grace period.
     ///
-    /// A pod that stays pending counts as a failure only if `may_affect_scheduling` is true, which
-    /// means that the change may have affected the pod's scheduling.
+    /// `may_affect_scheduling` says whether the change of settings could keep a pod from being
+    /// scheduled. Only then does a pending pod count as a failure.
     fn most_urgent_failure(
         &self,
         pods: &[DesiredPod],

@@ -3,10 +3,10 @@
 //!
 //! Order of a rolling restart:
 //! 1. Pods that are outdated and not ready. They serve no client, and the new settings may repair
-//!    them. There are two exceptions. First, if a pod is unhealthy *with* the new settings, no
-//!    other pod of its kind (broker or name server) restarts, so that a bad change affects only one
-//!    pod. Second, a broker that is not ready waits until the name servers are healthy. Such a
-//!    broker may be unready only because it has no name server, and may still serve clients.
+//!    them. Such a pod waits in two cases. First, it waits while another pod of its kind (broker or
+//!    name server) is unhealthy *with* the new settings, so that a bad change affects only one pod.
+//!    Second, a broker waits until the name servers are healthy, because it may be unready only for
+//!    lack of a name server, and may still serve clients.
 //! 2. Name servers, then one broker group after the other. Within a group, brokers that lag behind
 //!    come first, then slaves and followers from the highest ordinal down, and the master last. An
 //!    elected leader is last even if it is not ready.
@@ -103,8 +103,9 @@ impl ClassifiedPod<'_> {
 
     /// Returns the pod's restart if the restart is due and the pod is working.
     ///
-    /// A pod that does not respond to the operator is restarted neither as a repair nor as a
-    /// regular restart. Such a pod may still serve clients, and the state of its group is unknown.
+    /// If a ready pod does not respond to the operator, both this function and
+    /// [`Self::repair_restart`] return `None`. Such a pod may still serve clients, and the state of
+    /// its group is unknown.
     fn regular_restart(&self) -> Option<&PodRestart> {
         match (&self.state, self.availability()) {
             (PodRestartState::Due(restart), None | Some(PodAvailability::Lagging)) => Some(restart),
@@ -172,11 +173,10 @@ fn restart_order(
         .map(|group| ObservedBrokerGroup::observe(cluster, observed, *group))
         .collect();
 
-    // A *surplus* broker is one that is about to be removed from its group. It normally needs no
-    // restart. But a surplus broker that advertises a stale address must restart, because it stays
-    // unhealthy otherwise. An unhealthy broker can block its own removal: the group shrinks only
-    // after failover is turned off, and failover is turned off only when all brokers of the group
-    // are healthy.
+    // A *surplus* broker is one that is about to be removed from its group. It is left out of the
+    // rolling restart, unless it advertises a stale address, which only a restart corrects. If it
+    // stayed unhealthy, it could block its own removal: while failover is being turned off, the
+    // group does not shrink, and turning failover off needs all brokers of the group to be healthy.
     let has_stale_address = |desired: &DesiredPod| {
         observed
             .pod(&desired.pod)
@@ -499,9 +499,9 @@ fn choose_restarts(
         return (vec![repair.clone()], delay);
     }
 
-    // `delay` does not apply to name servers, because only some of the unhealthy pods delay them,
-    // and `next_name_server` checks for those pods itself. The gate's safety rules can still delay
-    // the restart.
+    // A name server does not wait for every unhealthy pod, so `delay` does not apply to it.
+    // `next_name_server` checks for the pods that it does wait for. The gate's safety rules can
+    // still delay the restart.
     if let Some(restart) = next_name_server(pods) {
         return match gate.check(GatedStep::RestartNameServer(outdated)) {
             Ok(()) => (vec![restart.clone()], None),
@@ -595,9 +595,9 @@ fn next_name_server<'a>(pods: &'a [ClassifiedPod<'_>]) -> Option<&'a PodRestart>
 /// - `delay` says why working pods may not restart yet.
 ///
 /// A *blocker* is the reason why a safety rule forbids the restart of a pod. If `restarts` is empty
-/// and a blocker protects a quorum, the result reports that blocker, after `unfinished_step` if
-/// there is one. Otherwise the result is the first of these that exists: `unfinished_step`,
-/// `delay`, or a blocker that is not about a quorum.
+/// and a blocker protects a quorum, the message consists of `unfinished_step`, if any, followed by
+/// that blocker. Otherwise the message is `unfinished_step`, or else `delay`, or else the first
+/// blocker that does not concern a quorum.
 fn explain_wait(
     pods: &[ClassifiedPod<'_>],
     restarts: &[PodRestart],

@@ -222,9 +222,9 @@ pub struct ScaleInProgress {
     pub step: ScaleInStep,
     /// The unread messages of the group, if its master has reported them.
     pub backlog: Option<ScaleInBlockingBacklog>,
-    /// What the removal waits for.
+    /// The reason why the removal is waiting, if it is.
     pub waiting: Option<String>,
-    /// What the user can do if the wait does not end.
+    /// Advice for the user in case the wait does not end.
     pub remedy: Option<String>,
     /// Whether the removal cannot continue until the user has applied the remedy.
     pub is_refused: bool,
@@ -241,7 +241,7 @@ pub struct ScalingPlan {
     /// The group whose removal has passed the safety checks (`GatedStep::RemoveGroup`), and whose
     /// volumes are being released.
     pub(super) released: Option<i32>,
-    /// What a new group is waiting for.
+    /// The reason why a new or emptied group is waiting, if one is.
     pub waiting: Option<String>,
 }
 
@@ -361,9 +361,9 @@ fn closed_groups(
             // because such a group is deleted at once, without waiting for consumers.
             Some(BrokerGroupCloseReason::New)
         } else if running_groups.contains(&group) {
-            // A running group keeps its recorded reason, except during a migration. A group in the
-            // spec is then open, because it gets its topics from the old cluster instead of waiting
-            // for the other groups.
+            // A running group keeps its recorded reason, unless it is in the spec during a
+            // migration. Such a group is open, because it gets its topics from the old cluster
+            // instead of waiting for the other groups.
             if is_migrating && is_desired {
                 None
             } else {
@@ -393,15 +393,15 @@ fn closed_groups(
 }
 
 /// Whether a group that restarts on its retained volumes must get the topics of the other groups
-/// before it opens. That is the case if the group was closed when it last ran. A group that was
-/// closed for its removal counts too.
+/// before it opens. That is the case if the group was closed when it last ran, even if it was
+/// closed for its removal.
 fn must_rejoin(cluster: &ValidatedClusterSpec, observed: &ObservedCluster, group: i32) -> bool {
     if let Some(was_closed) = was_closed(cluster, observed, group) {
         return was_closed;
     }
 
-    // It is unknown whether the group was closed. So assume that the group lacks topics, unless it
-    // is in the spec and no other group has ever run.
+    // It is unknown whether the group was closed. So assume that it lacks topics if another group
+    // has ever run, or if it is not in the spec.
     let have_others_run =
         observed.groups().next().is_some() || observed.kept_claim_record().is_some();
     have_others_run || !cluster.broker.desired_groups.contains(&group)
@@ -418,7 +418,8 @@ fn has_no_own_messages(
     }
 
     // During a migration, a group that has caught up with its old master may hold the only copy of
-    // some messages.
+    // some messages. So require that the group still follows that master, and has never had a ready
+    // pod.
     let record = observed.group_record(&cluster.name, group);
     cluster.broker.follows_source(group) && record.is_some_and(|record| record.awaits_first_start)
 }
@@ -504,8 +505,8 @@ impl ScalingPlanner<'_> {
     }
 
     /// Returns the inventories of the masters of these groups. If a master has not responded,
-    /// returns an error message that names that master. As an exception, a group whose master has
-    /// not responded is skipped if the user has declared the group lost.
+    /// returns an error message that names that master. If the user has declared that master's
+    /// group lost, the group is skipped instead.
     fn masters_of(&self, groups: impl Iterator<Item = i32>) -> Result<Vec<GroupMaster>, String> {
         let mut inventories = Vec::new();
         for group in groups {
@@ -784,8 +785,8 @@ impl ScalingPlanner<'_> {
             })
             .collect();
 
-        // Each name server has its own list. Among the lists that need a correction, take that of
-        // the last name server. The corrected list is then set in all name servers.
+        // Each name server has its own list. Correct the list of the last name server whose list is
+        // wrong. The result is then set in all name servers.
         let corrected_list = self
             .observed
             .pods
@@ -830,9 +831,9 @@ impl ScalingPlanner<'_> {
             Err(_) if self.check(GatedStep::GiveUpGroup(group)).is_ok() => {
                 self.release_and_drop(group, is_closed_as_leaving, &mut progress);
             }
-            // The group was never open, because otherwise the risk would be `UnreadMessages`.
-            // Something else blocks its removal, so just wait. Do not start a drain, because a
-            // drain can reopen the group, and this group lacks the topics of the other groups.
+            // For a group that has ever been open, the risk would be `UnreadMessages`. So this
+            // group was never open, and something else blocks its removal. Wait instead of starting
+            // a drain: a drain can reopen the group, which lacks the topics of the other groups.
             Err(blocker) if blocker.risk != StepRisk::UnreadMessages => {
                 progress.waiting = Some(blocker.why);
                 progress.remedy = blocker.remedy;
@@ -1009,7 +1010,10 @@ impl ScalingPlanner<'_> {
         progress.backlog = remaining_backlog(self.cluster, self.observed, group);
 
         match self.check(GatedStep::RemoveGroup(group)) {
-            Ok(()) if has_handed_over => self.release_and_drop(group, true, progress),
+            Ok(()) if has_handed_over => {
+                let is_closed = true;
+                self.release_and_drop(group, is_closed, progress);
+            }
             // Unread messages are not given as a reason to wait, because the status lists them in
             // detail.
             Err(blocker) if blocker.risk != StepRisk::UnreadMessages => {
@@ -1124,9 +1128,9 @@ fn metadata_to_migrate(
         .collect()
 }
 
-/// Whether the `staying` groups need more queues to replace the leaving group. This is the case if
-/// they lack a topic of the leaving group. It is also the case if, for some topic, they together
-/// have fewer writable queues than the leaving group. The queues of fenced groups do not count.
+/// Whether the `staying` groups need more queues of the topic `name` to replace the leaving group.
+/// This is the case if none of them has the topic, or if together they have fewer writable queues
+/// of it than the leaving group. The queues of fenced groups do not count.
 fn needs_more_queues(
     cluster: &ValidatedClusterSpec,
     name: &str,

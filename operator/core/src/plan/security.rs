@@ -114,8 +114,8 @@ impl ValidatedTlsSpec {
         // with peer verification turned off, and a later step turns verification on.
         //
         // `gate` guards two protections: verifying peers, and enforcing TLS. It forbids the simple
-        // way if that would interrupt a protection that the servers have now and that the spec
-        // still asks for.
+        // way if the servers have one of these protections now, the spec still asks for it, and the
+        // simple way would interrupt it.
         let unverified_desired = desired.without_verification();
         if some_lack_desired_certificate
             && gate

@@ -1,4 +1,5 @@
-//! During a rolling restart, a message is sent through each broker group and read back.
+//! The *send check*: during a rolling restart, the operator sends a test message through each
+//! broker group and reads it back.
 //!
 //! If a group has passed this check earlier and then fails it, the rolling restart stops. A group
 //! that has never passed the check does not stop the rolling restart, because the change that is
@@ -20,10 +21,11 @@ fn brokers(observed: &ObservedCluster) -> impl Iterator<Item = (i32, &ObservedPo
         .filter_map(|pod| Some((names::group_of(&pod.name)?, pod)))
 }
 
+/// Returns the broker pods that are candidates for a send check, each with the number of its group.
+/// The candidates include slaves, although the test message is later sent only to masters.
+///
 /// A *send check* sends a test message through a broker group, so that a rolling restart can stop
-/// if the restart has broken the group. Returns the candidates for a send check: broker pods, each
-/// with the number of its group. The candidates include slaves, although the test message is later
-/// sent only to masters.
+/// if the restart has broken the group.
 ///
 /// The list is empty unless a rolling restart is in progress. The list is also empty while the
 /// restart is waiting for a pod to become ready. A restart does not wait for an `ignored` pod, and
@@ -38,6 +40,7 @@ pub fn required_send_checks<'a>(
         return Vec::new();
     }
 
+    // Wait until all brokers are ready, except for those that are ignored or about to be removed.
     let is_scaled_away = |(group, pod): (i32, &ObservedPod)| {
         let is_group_kept = cluster.broker.desired_groups.contains(&group);
         let is_surplus_replica = names::ordinal_of(&pod.name)

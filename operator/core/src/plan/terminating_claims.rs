@@ -94,9 +94,9 @@ fn blocked_name_server_scale_in(
 /// If stopping such a pod is unsafe, adds a PodDisruptionBudget to `objects`, so that a node drain
 /// cannot evict the pod.
 ///
-/// Returns a *refusal* for each pod with a terminating claim: a message for the cluster's status
-/// that tells the user how to proceed. The exception is a pod that is safe to stop and that the
-/// operator is going to restart anyway.
+/// Returns a *refusal* for each pod with a terminating claim, unless the pod is safe to stop and
+/// the operator is going to restart it anyway. A refusal is a message for the cluster's status that
+/// tells the user how to proceed.
 pub(super) fn protect(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,

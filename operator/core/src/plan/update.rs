@@ -6,9 +6,10 @@
 //! files from the same spec, the StatefulSet keeps the old ones.
 //!
 //! If a spec change restarts the pods anyway, the new template and files are applied together with
-//! that change. There are two exceptions. The first is a spec change that reverts a failed change.
-//! The second is a partial change, which reaches only some broker groups, or one group after the
-//! other. A partial change applies no new images, so that all groups keep the same version.
+//! that change, unless the change is of one of these kinds:
+//! - It reverts a failed change.
+//! - It is a partial change, which reaches only some broker groups, or one group after the other. A
+//!   partial change applies no new images, so that all groups keep the same version.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -28,9 +29,9 @@ use crate::validate::ValidatedClusterSpec;
 /// unchanged.
 ///
 /// The fingerprint also covers the user's overrides, because not every override is visible in
-/// `built`. For example, the user may set a field to the value that is the new operator version's
-/// default. `built` then stays the same, but the field does change for pods that still have the old
-/// version's settings.
+/// `built`. For example, the user may set a field to the value that the new operator version uses
+/// by default. That leaves `built` unchanged, but it does change the pods that still have the old
+/// version's default.
 pub(super) fn fingerprint(cluster: &ValidatedClusterSpec, built: &AppliedPodSettings) -> String {
     // Types of k8s-openapi always serialize.
     let template = serde_json::to_string(&built.template).unwrap_or_default();
@@ -86,11 +87,10 @@ pub(super) fn build_effective(
             continue;
         }
 
-        // If a spec change restarts the pods anyway, apply the update together with that change.
-        // Not every spec change restarts pods: adding slaves, for example, does not. A change
-        // restarts the pods only if it also alters the built pod settings. To detect that, compare
-        // the fingerprint of these settings with the fingerprint that an earlier plan has stored in
-        // `kept_record.pending_update`.
+        // If a spec change restarts the pods anyway, apply the update together with that change. A
+        // spec change restarts the pods only if it alters the built pod settings, which adding
+        // slaves, for example, does not. The settings are altered if their fingerprint differs from
+        // the one that an earlier plan has stored in `kept_record.pending_update`.
         let built_fingerprint = Some(fingerprint(cluster, built_settings));
         let has_spec_changed = !built_settings.has_same_spec(kept_settings);
         let has_fingerprint_changed = kept_record.pending_update != built_fingerprint;

@@ -1,4 +1,4 @@
-//! What a cluster waits for.
+//! The reasons why a cluster does not match its spec yet.
 
 use std::collections::BTreeMap;
 

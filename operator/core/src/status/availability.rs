@@ -41,7 +41,7 @@ pub(super) fn available_condition(
     // Collect one sentence for each group that accepts no messages.
     let group_problems: Vec<String> = groups
         .iter()
-        .filter_map(|group| closed_group_message(plan, observed, group))
+        .filter_map(|group| unwritable_group_message(plan, observed, group))
         .collect();
     if group_problems.is_empty() {
         ConditionUpdate::new(
@@ -58,7 +58,7 @@ pub(super) fn available_condition(
 }
 
 /// If `group` accepts no messages, returns a status text that says so. Otherwise returns `None`.
-fn closed_group_message(
+fn unwritable_group_message(
     plan: &ReconcilePlan,
     observed: &ObservedCluster,
     group: &ObservedBrokerGroup,

@@ -1,4 +1,4 @@
-//! What the status says about backups, restores and restore drills.
+//! The parts of the status that describe backups, restores and restore drills.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;

@@ -55,8 +55,8 @@ pub(super) fn last_election(group: &ObservedBrokerGroup) -> Option<ElectionStatu
 }
 
 /// Returns the reason and message for the condition `Degraded`, if the failover group is degraded.
-/// Returns `None` otherwise, and also right after an election or while the controller has not
-/// reported on the group.
+/// Nothing is reported right after an election, or while the controller has not reported on the
+/// group.
 ///
 /// `waiting` lists what the operator is waiting for, and since when. A member of the group is
 /// *missing* once the operator has waited for its pod for a grace period. The group is *degraded*

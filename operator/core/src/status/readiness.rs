@@ -110,8 +110,8 @@ impl ReadinessInput<'_> {
     fn stalled_condition(&self) -> Option<ConditionUpdate> {
         let stalled = |reason, message: &str| ConditionUpdate::new(STALLED, true, reason, message);
 
-        // A change that the operator refuses stalls the cluster. There are two exceptions, in which
-        // the refusal may end by itself:
+        // A change that the operator refuses stalls the cluster, unless the refusal may end by
+        // itself. That can happen in two cases:
         // - A dledger group would lose its quorum. Its missing member may come back.
         // - A Secret is missing, but its grace period is still running. The Secret may yet arrive.
         let blocking_refusal = self.refusals().find(|refusal| {
@@ -225,9 +225,9 @@ impl ReadinessInput<'_> {
 
     /// Whether a planned restart explains the unhealthy pods.
     ///
-    /// A restart explains them only if no more pods are down than the operator restarts at once.
-    /// That limit does not count pods that are running but not ready. Such pods may briefly lack a
-    /// master or a name server during a restart.
+    /// A restart explains them only if the number of pods that are down is at most the number that
+    /// the operator restarts at once. A pod that is running but not ready does not count as down,
+    /// because it may briefly lack a master or a name server during a restart.
     fn is_planned(&self) -> bool {
         let pods = || {
             self.unhealthy_pods

@@ -25,7 +25,8 @@ enum LossEffect {
     SendsStop,
     NoNameServer,
     MessagesUnreadable,
-    /// With this effect or a milder one, the cluster is still considered to survive.
+    /// The newest messages of a group may be lost. With this effect or a milder one, the cluster is
+    /// still considered to survive.
     NewestMessagesAtRisk,
     OtherGroupsTakeSends,
 }

@@ -1,4 +1,4 @@
-//! Which broker groups have an ordered topic.
+//! Decides on which broker groups each ordered topic belongs.
 //!
 //! If the number of a topic's queues changes, message keys map to different queues. So an ordered
 //! topic must not be created on a broker group that was added after the topic. But the topic must
@@ -23,9 +23,13 @@ pub fn place_ordered_topics(
 ) {
     let owners = owners(declarations);
 
-    // Forget groups and topics that are gone.
-    placements.retain(|name, groups| {
+    // Forget the groups that are gone.
+    for groups in placements.values_mut() {
         groups.retain(|group| brokers.iter().any(|broker| broker.name == *group));
+    }
+
+    // Forget the topics that are gone.
+    placements.retain(|name, groups| {
         // A topic may have no RocketTopic object yet, for example while a restore is still creating
         // the objects. So keep the topic's placement as long as some broker group may have the
         // topic.

@@ -116,13 +116,14 @@ impl<'a> Tenants<'a> {
         claims: &mut TenantClaims,
         notes: &mut BTreeSet<String>,
     ) {
-        claims.retain(|name, claim| {
-            let is_granted = self.tenant_owning_name(&claim.namespace, name).is_some();
-            if !is_granted && kind != MetadataResourceKind::User {
-                notes.remove(name);
-            }
-            is_granted
+        let withdrawn_claims = claims.extract_if(.., |name, claim| {
+            self.tenant_owning_name(&claim.namespace, name).is_none()
         });
+        for (name, _) in withdrawn_claims {
+            if kind != MetadataResourceKind::User {
+                notes.remove(&name);
+            }
+        }
     }
 
     /// Restricts each tenant's objects to what the tenant is allowed. A *tenant* is another
@@ -203,8 +204,8 @@ impl<'a> Tenants<'a> {
         rejected
     }
 
-    /// Removes and returns each compacted topic that its tenant may not have and has not claimed
-    /// yet. Sets the `problem` of these objects.
+    /// Removes and returns each new compacted topic whose tenant is not allowed to use compaction.
+    /// A topic is new if nobody has claimed its name yet. Sets the `problem` of these objects.
     ///
     /// Such a topic must not be created without compaction instead. Its messages would expire, and
     /// brokers cannot change the policy later.
@@ -491,9 +492,9 @@ fn is_allowed(entry: &PolicyEntryInfo, prefix: &str) -> bool {
     entry.decision == "Deny" || (is_own_resource && has_allowed_actions)
 }
 
-/// Returns the account names that [`check_new_users`] needs to have looked up in the brokers. Each
-/// password renewal gives a user a new account. For each newly claimed user, the result has the
-/// accounts that precede and follow the current account.
+/// Returns the account names that the caller must look up in the brokers before it calls
+/// [`check_new_users`]. Each password renewal gives a user a new account. For each newly claimed
+/// user, the result has the accounts that precede and follow the current account.
 pub fn accounts_to_check(users: &[DesiredMetadata]) -> impl Iterator<Item = String> {
     let new_users = users
         .iter()
@@ -576,8 +577,8 @@ fn check_account(
         return Err(MetadataProblem::WaitsForBrokers(message));
     }
 
-    // An account that no broker group has is not necessarily free. It is free only if the same user
-    // has no earlier account either.
+    // An existing account is the tenant's own if it has `password` on every broker group that has
+    // it. An account that does not exist is free, unless the same user has an earlier account.
     let rows = Vec::from_iter(brokers.iter().filter_map(|b| b.entry(account)?.as_user()));
     let is_free_or_own = if rows.is_empty() {
         !accounts::predecessors(account).any(|earlier| may_exist(brokers, &earlier))

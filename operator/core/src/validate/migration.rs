@@ -17,17 +17,19 @@ const SLAVE_ID_OFFSET: i64 = 100;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum MigrationStage {
-    /// Like [`Self::Following`], but `takeOver` has listed the group ever since the group was
-    /// created. That entry in `takeOver` is ignored, because it may be left over from an earlier
-    /// cluster.
+    /// All brokers of the group are slaves of the old master, and `takeOver` has listed the group
+    /// ever since the group was created. That entry in `takeOver` is ignored, because it may be
+    /// left over from an earlier cluster.
     #[default]
     Created,
     /// All brokers of the group are slaves of the old master. The operator has not changed the old
     /// master's configuration.
     Following,
-    /// Like [`Self::Following`], but the operator may have changed the old master's configuration.
+    /// The takeover has begun. All brokers of the group are still slaves of the old master, but the
+    /// operator may have changed the old master's configuration.
     Closing {
-        /// When the old master was last seen in the routes of producers, in seconds since 1970.
+        /// The time at which the old master was last seen in the routes of producers, in seconds
+        /// since 1970.
         since: i64,
         /// The values that the old master's configuration keys had before the operator first
         /// changed them.
@@ -62,8 +64,8 @@ impl ValidatedBrokerSpec {
                 .ok()
         };
 
-        // Check that the group really has this name. The group's number may have been parsed from
-        // `name`, while the list `names` gives that group a different name.
+        // If the number was parsed from `name`, the list `names` may give that group a different
+        // name. So check that the group really has this name.
         let group = listed.map(|(group, _)| group).or_else(numbered)?;
         (self.name(group) == name).then_some(group)
     }

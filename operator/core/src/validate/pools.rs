@@ -89,7 +89,7 @@ impl ValidatedBrokerSpec {
 
 /// Validates `spec.broker.groups`, and returns the number of broker groups that it asks for. This
 /// number applies to the pool that does not set its own `groups`.
-fn scaled_groups(cluster: &RocketCluster, problems: &mut SpecFieldErrors) -> i32 {
+fn scaled_group_count(cluster: &RocketCluster, problems: &mut SpecFieldErrors) -> i32 {
     const PATH: &str = "spec.broker.groups";
     let broker = &cluster.spec.broker;
     let mode = cluster.spec.mode;
@@ -126,7 +126,7 @@ pub(super) fn check(cluster: &RocketCluster, problems: &mut SpecFieldErrors) -> 
     let broker = &cluster.spec.broker;
     // `scaled_count` is the number of groups in a pool that has no `groups` count of its own. It
     // comes from `spec.broker.groups`.
-    let scaled_count = scaled_groups(cluster, problems);
+    let scaled_count = scaled_group_count(cluster, problems);
 
     let mut layout = PoolLayout::default();
     let pools = &mut layout.pools;

@@ -31,34 +31,39 @@ pub(crate) fn conflicts(cluster: &RocketCluster) -> BTreeMap<usize, String> {
         internal_username(example_generation),
     ];
 
-    let find_conflict = |index: usize, tenant: &TenantSpec| {
-        let prefix = &tenant.prefix;
-        let namespace = &tenant.namespace;
-        if cluster.metadata.namespace.as_ref() == Some(namespace) {
-            return Some(format!("{namespace} is the cluster's own namespace"));
-        }
-
-        let mut names_in_use = reserved_names.iter().chain(&spec.broker.names);
-        if let Some(name) = names_in_use.find(|name| name.starts_with(prefix)) {
-            return Some(format!(
-                "the prefix {prefix} covers {name}, which the cluster uses itself"
-            ));
-        }
-
-        let overlaps = |other: &TenantSpec| {
-            other.namespace == *namespace
-                || other.prefix.starts_with(prefix)
-                || prefix.starts_with(&other.prefix)
-        };
-        let other_index = (0..tenants.len()).find(|&i| i != index && overlaps(&tenants[i]))?;
-        Some(format!(
-            "its namespace or prefix overlaps with spec.tenants[{other_index}]"
-        ))
-    };
-
-    tenants
-        .iter()
-        .enumerate()
-        .filter_map(|(index, tenant)| Some((index, find_conflict(index, tenant)?)))
+    (0..tenants.len())
+        .filter_map(|index| Some((index, find_conflict(cluster, &reserved_names, index)?)))
         .collect()
+}
+
+/// Returns the reason why the entry of `spec.tenants` at `index` is invalid, or `None` if it is
+/// valid.
+fn find_conflict(
+    cluster: &RocketCluster,
+    reserved_names: &[String],
+    index: usize,
+) -> Option<String> {
+    let tenants = &cluster.spec.tenants;
+    let prefix = &tenants[index].prefix;
+    let namespace = &tenants[index].namespace;
+    if cluster.metadata.namespace.as_ref() == Some(namespace) {
+        return Some(format!("{namespace} is the cluster's own namespace"));
+    }
+
+    let mut names_in_use = reserved_names.iter().chain(&cluster.spec.broker.names);
+    if let Some(name) = names_in_use.find(|name| name.starts_with(prefix)) {
+        return Some(format!(
+            "the prefix {prefix} covers {name}, which the cluster uses itself"
+        ));
+    }
+
+    let overlaps = |other: &TenantSpec| {
+        other.namespace == *namespace
+            || other.prefix.starts_with(prefix)
+            || prefix.starts_with(&other.prefix)
+    };
+    let other_index = (0..tenants.len()).find(|&i| i != index && overlaps(&tenants[i]))?;
+    Some(format!(
+        "its namespace or prefix overlaps with spec.tenants[{other_index}]"
+    ))
 }

@@ -142,7 +142,7 @@ async fn write_permissions(
     for old_entry in old_entries {
         let is_kept = if is_grant_refused {
             // The broker still has the old entries. Keep those that are still desired. Also keep
-            // every "Deny" entry, because the entry that was to replace it may have been refused.
+            // every "Deny" entry, because its replacement may be among the refused entries.
             new_entries.contains(old_entry) || old_entry.decision == "Deny"
         } else {
             // The new entries have replaced the old entries of the same resources. Revoking such a

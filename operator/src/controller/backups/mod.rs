@@ -104,9 +104,9 @@ pub async fn reconcile(
     let backup = match &object.0 {
         Ok(backup) => backup,
         Err(backup) => {
-            // The RocketBackup cannot be parsed. Report that in its status, unless the backup is
-            // completed. The status of a completed backup is never written again, so the report
-            // would remain even after the object can be parsed again.
+            // The RocketBackup cannot be parsed. Report the error in its status, unless the backup
+            // is completed. A completed backup's status is never written again, so the error would
+            // stay there even after the object has become readable.
             if backup.status["phase"] != serde_json::json!(BackupPhase::Completed) {
                 unreadable::report(&shared.context, &object).await;
             }

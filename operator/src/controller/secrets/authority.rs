@@ -110,8 +110,8 @@ impl SecretReconciler<'_> {
         }
 
         // If the CA's Secret was deleted or replaced, it now holds a CA that the servers do not
-        // trust. In that case, `adopt` returns new content for the CA's Secret. That content starts
-        // a renewal, which moves the servers to the untrusted CA.
+        // trust. `adopt` then returns new content for the CA's Secret, which starts a renewal that
+        // moves the servers to this CA.
         if let Some(renewing_ca) = authority::adopt(&ca, &current_secret, now_seconds) {
             self.write_if_ours(&ca_secret_name, &renewing_ca).await?;
             self.publish_renewal_event(CaRenewalStep::TrustNew).await;
@@ -169,10 +169,12 @@ impl SecretReconciler<'_> {
         let (step, due_at) = CaRenewalStep::next(&ca, ca_expires_at, renewal_spec);
         let wait_seconds = u64::try_from(due_at - now_seconds).unwrap_or(0);
 
-        // This function runs only when the operator reads a new snapshot of the cluster's objects.
-        // The operator does so at least every `MAX_AGE`, so a later call can take a step that is
-        // more than `MAX_AGE` away. Also return if the operator has not created the servers'
-        // Secret, because such a Secret is never renewed.
+        // Leave a step that is more than `MAX_AGE` away to a later call. This function runs
+        // whenever the operator reads a new snapshot of the cluster's objects, which happens at
+        // least every `MAX_AGE`.
+        //
+        // Also return if the operator has not created the servers' Secret, because such a Secret is
+        // never renewed.
         if wait_seconds > MAX_AGE.as_secs() || !self.is_ours(&tls_secret_name).await? {
             return Ok(());
         }

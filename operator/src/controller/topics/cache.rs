@@ -39,9 +39,9 @@ struct MetadataSet {
     /// reconcile pass.
     changed_names: BTreeSet<String>,
     checkpoint: Option<MetadataCheckpoint>,
-    /// Whether the next reconcile pass must examine all objects and ignore the checkpoint of the
-    /// previous pass. If a pass is still running, the checkpoint that it stores later is ignored
-    /// too.
+    /// Whether the next reconcile pass must examine all objects, not only the changed ones. That
+    /// pass then ignores the stored [`MetadataCheckpoint`], even one that a running pass stores
+    /// after this flag was set.
     needs_full_pass: bool,
 }
 
@@ -148,7 +148,8 @@ impl MetadataObjectCache {
     /// `None` if there is no watch.
     ///
     /// The objects in a tenant's namespace are left out until the watch of that namespace has
-    /// listed all of them. Waiting for that list instead would let one tenant block the others.
+    /// listed all of them. This method does not wait for such a watch, because one tenant could
+    /// then block the others.
     pub(super) fn objects(
         &self,
         key: &MetadataSetKey,
@@ -178,9 +179,9 @@ impl MetadataObjectCache {
         Some(named_objects.filter(is_listed).cloned().collect())
     }
 
-    /// Takes two values out of a set: the names of the objects that have changed, and the
-    /// checkpoint that the previous pass has left. A reconcile that fails stores no new checkpoint,
-    /// so the next reconcile examines all objects.
+    /// Removes and returns the changed names of the set `key`, and the [`MetadataCheckpoint`] that
+    /// the previous pass has stored. Without a checkpoint, a pass examines all objects. So a failed
+    /// reconcile, which stores no new checkpoint, is followed by a full pass.
     pub(super) fn take_changes(
         &self,
         key: &MetadataSetKey,

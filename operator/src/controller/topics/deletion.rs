@@ -75,7 +75,8 @@ pub(super) async fn confirmed<K: KubeMetadataResource>(
         let is_watched = context.namespaces.is_empty() // Empty means all namespaces.
             || context.namespaces.contains(namespace);
 
-        // If the tenant's objects cannot be listed, their names are `Unknown` too.
+        // If the tenant's namespace is not watched or cannot be listed, its names are `Unknown`,
+        // which postpones the tenant's deletions.
         let unseen = if is_watched {
             match list_resources::<K>(context, key, Some(namespace)).await {
                 Ok(listed) => unseen_names(listed),
@@ -106,8 +107,8 @@ enum UnseenNames {
 }
 
 impl UnseenNames {
-    /// Whether `deletion` may proceed. It may only if no unseen object can declare the name that is
-    /// to be deleted.
+    /// Returns true if `deletion` is safe, because no unseen object can declare the name to be
+    /// deleted.
     fn allows(&self, deletion: &PlannedMetadataDeletion) -> bool {
         match self {
             Self::Known(names) => !names.contains(declared_name(deletion)),

@@ -246,8 +246,8 @@ fn watch<K: KubeMetadataResource>(
 /// Watches the ConfigMaps that hold the clusters' metadata records. When a record is deleted,
 /// requests a full pass for its cluster and yields that cluster.
 ///
-/// Only a full pass recreates the record. The pass rebuilds the record from the topics on the
-/// brokers, so it must run before a broker loses those topics.
+/// Only a full pass, which examines all objects, recreates the record. That pass rebuilds the
+/// record from the topics on the brokers, so it must run before a broker loses those topics.
 fn watch_records(
     context: &Arc<ReconcileContext>,
     namespace: Option<&str>,
@@ -419,8 +419,8 @@ async fn reconcile_metadata(
 
 /// Reports `blocker` in the status of each of `objects`.
 ///
-/// There is one exception. If the user has stopped the cluster, for example by pausing it, an
-/// object that is `Ready` or `Stalled` for its current spec keeps its status.
+/// If the user has stopped the cluster, for example by pausing it, this function skips the objects
+/// that are `Ready` or `Stalled` for their current spec.
 ///
 /// Returns the RocketMQ names of the tenants' objects whose status could not be written.
 async fn report_blocked<K: KubeMetadataResource>(
@@ -500,10 +500,9 @@ async fn list_resources<K: KubeMetadataResource>(
                 }
                 // The object belongs to another cluster.
                 Some(_) => {}
-                // For `None`, there are two causes. Either the object is being deleted, and so
-                // counts as already gone.
+                // The object is being deleted, and so counts as already gone.
                 None if object.meta().deletion_timestamp.is_some() => {}
-                // Or the object's cluster or name is unreadable. The object might then declare any
+                // The object's cluster or name is unreadable. The object might then declare any
                 // name, so no name may be deleted from the brokers for now.
                 None => {
                     let kind = K::KIND.resource();

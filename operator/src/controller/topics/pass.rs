@@ -3,9 +3,9 @@
 //!
 //! A pass normally examines only the objects that have changed. A *full pass* examines all objects.
 //! A full pass is needed if there is no [`MetadataCheckpoint`], if the cluster has changed, or if
-//! the version of a broker's table has changed since the last full pass. A checkpoint only saves
-//! work. The operator decides on every change from what the brokers have just reported, and not
-//! from the checkpoint.
+//! the version of a broker's table has changed since the last full pass. A checkpoint is the state
+//! that one pass leaves for the next, and serves only to avoid work. The operator decides on every
+//! change from what the brokers have just reported, and not from the checkpoint.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -35,10 +35,10 @@ use crate::controller::{REQUEUE_INTERVAL, RESYNC_INTERVAL, STALLED_REQUEUE_INTER
 use crate::error::Error;
 
 /// Maximum time between two full passes. Periodic full passes are needed because some events do not
-/// change the version of any broker table. For example, no version changes when the messages expire
-/// in a queue that is waiting to be removed.
+/// change the version of any broker table. One example is the expiry of the messages in a queue
+/// that is waiting to be removed.
 pub(super) const FULL_PASS_INTERVAL: Duration = Duration::from_secs(600);
-/// If this many objects have changed at once, the changes count as a burst, which means that more
+/// The number of simultaneously changed objects that counts as a *burst*. During a burst, more
 /// changes will probably follow.
 const BURST_SIZE: usize = 10;
 /// Minimum duration of a pass during a burst of changes. A broker rewrites its whole table after
@@ -159,9 +159,10 @@ impl<'a> MetadataPass<'a> {
         let is_burst = names_to_examine.len() >= BURST_SIZE;
 
         // Discard the checkpoint, and so run a full pass, if the cluster has changed, if the last
-        // full pass is too long ago, or if any user has changed. A user cannot be examined by name,
-        // because the user's accounts in the brokers have other names. Brokers send all accounts at
-        // once anyway.
+        // full pass is too long ago, or if any user has changed.
+        //
+        // Users need a full pass because their accounts in the brokers have other names, and so
+        // cannot be looked up by the user's name. Brokers send all accounts at once anyway.
         let has_changed_users =
             K::KIND == MetadataResourceKind::User && !names_to_examine.is_empty();
         let mut last_checkpoint = stored_checkpoint.filter(|checkpoint| {
@@ -170,8 +171,9 @@ impl<'a> MetadataPass<'a> {
                 && !has_changed_users
         });
 
-        // The brokers' tables may have changed since the last full pass. So a due checkpoint stays
-        // valid only if the versions of those tables are known and unchanged.
+        // If the checkpoint is due or missing, read the versions of the brokers' tables. A due
+        // checkpoint stays valid only if these versions are known, and are the same as at the last
+        // full pass.
         let is_due = match &last_checkpoint {
             Some(checkpoint) => started_at >= checkpoint.due,
             None => true,
@@ -191,7 +193,8 @@ impl<'a> MetadataPass<'a> {
             names_to_examine.append(&mut last_checkpoint.pending);
         }
 
-        // A scope of `None` means a full pass.
+        // Reconcile the objects. Without a valid checkpoint, `scope` is `None`, which selects all
+        // objects.
         let scope = last_checkpoint.is_some().then_some(&names_to_examine);
         let declared = objects::<K>(context, &cache_key, scope).await?;
         let has_objects = !declared.is_empty() || cache.has_objects(&cache_key);
@@ -199,6 +202,7 @@ impl<'a> MetadataPass<'a> {
             .reconcile_or_report::<K>(&cache_key, declared, scope, blocker)
             .await?;
 
+        // Store the checkpoint for the next pass.
         let next_due = |pending: &BTreeSet<String>| {
             started_at + checkpoint_interval(K::KIND, pending, has_objects, blocker)
         };
@@ -271,12 +275,12 @@ impl<'a> MetadataPass<'a> {
         Ok(pending)
     }
 
-    /// Puts `whenDeleted: Retain` into effect while the objects cannot be reconciled.
+    /// Makes `whenDeleted: Retain` take effect even while the objects cannot be reconciled.
     ///
-    /// The cluster's record notes which names the operator deletes from the brokers once their
-    /// objects are gone. This method removes the names of retained objects from those notes. It
-    /// must run before an object's status reports `Retain`, because the user may delete the object
-    /// as soon as the status does.
+    /// The cluster's metadata record lists the names to delete from the brokers once their objects
+    /// are gone. This method removes the names of retained objects from that list. It must run
+    /// before an object's status reports `Retain`, because the user may delete the object as soon
+    /// as they see that status.
     async fn cancel_deletions(
         &self,
         kind: MetadataResourceKind,
@@ -454,9 +458,9 @@ impl<'a> MetadataPass<'a> {
         Ok(pending)
     }
 
-    /// Deletes topics, consumer groups or users from the brokers, by name, as planned in
-    /// `deletions`. The plan may rest on outdated objects from the cache, so each deletion is first
-    /// confirmed with the API server.
+    /// Deletes the topics, consumer groups or users in `deletions` from the brokers. The plan may
+    /// be based on outdated objects from the cache, so each deletion is first confirmed with the
+    /// API server.
     ///
     /// `pending` has the names to retry. A deleted name is removed from `pending`, from the
     /// operator's record `recorded`, and from the tables in `brokers`. A name whose deletion is
@@ -475,12 +479,12 @@ impl<'a> MetadataPass<'a> {
     ) -> Result<(), Error> {
         let context = &*self.shared.context;
 
-        // A *note* in `recorded` says that a name must be deleted once its object is gone. Normally
-        // the note is removed after the deletion.
+        // A *note* in `recorded` says that a name must be deleted once its object is gone. The note
+        // is removed after the deletion, unless it is for a user and a removed broker group has
+        // left its volumes behind.
         //
-        // Users are an exception. A removed broker group may have left its volumes behind. If that
-        // group returns, the volumes bring a deleted user back. So keep the user's note as long as
-        // such volumes exist.
+        // If that group returned, its volumes would bring the deleted user back. So the user's note
+        // is kept for as long as such volumes exist.
         let keeps_deletion_notes = K::KIND == MetadataResourceKind::User
             && !deletions.is_empty()
             && deletion::has_kept_volumes(context, self.cluster).await?;
@@ -520,8 +524,8 @@ impl<'a> MetadataPass<'a> {
     /// it.
     ///
     /// Only the first `object_count` entries of `declared` stand for Kubernetes objects, and so get
-    /// a status. `refused` are further objects, which belong to tenants that may not declare them.
-    /// These objects get a status too.
+    /// a status. The objects in `refused`, which their tenants are not allowed to declare, also get
+    /// a status.
     async fn build_statuses<'o, K: KubeMetadataResource>(
         &self,
         declared: &'o [DesiredMetadata],
@@ -572,8 +576,8 @@ impl<'a> MetadataPass<'a> {
     }
 }
 
-/// Whether an object with this status is worth retrying. It is if the object may still become ready
-/// without being edited.
+/// Returns true if the object should be retried, because it may still become ready without being
+/// edited.
 fn needs_retry(object: &DesiredMetadata, status: &MetadataResourceStatus) -> bool {
     // An object that exceeds a quota is retried, because a change to another object may free some
     // of that quota.

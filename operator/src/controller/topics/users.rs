@@ -169,9 +169,8 @@ struct PreparedUser {
 /// The accounts of a cluster's users.
 #[derive(Default)]
 pub(super) struct UserAccounts {
-    /// The accounts that have no RocketUser of their own. One is the cluster's initial user. The
-    /// others are accounts that a password renewal has replaced, but that stay valid during the
-    /// overlap period.
+    /// The accounts that have no RocketUser of their own: the cluster's initial user, and accounts
+    /// that a password renewal has replaced but that stay valid during the overlap period.
     pub(super) accounts_without_object: Vec<DesiredMetadata>,
     /// The names of all accounts that a password renewal has replaced.
     pub(super) superseded: BTreeSet<String>,
@@ -221,9 +220,9 @@ impl UserAccounts {
             }
         }
 
-        // Rename every user to its current account. Rename the objects that do not own their user
-        // name too. They then still have the same name as the owner, so their conflict with the
-        // owner is still detected.
+        // Rename every user to its current account. This includes the objects that do not own their
+        // user name, so that they keep the same name as the owner and their conflict is still
+        // detected.
         for user in users {
             if let Some(account) = current_account_by_user.get(&user.name) {
                 user.name.clone_from(account);
@@ -470,10 +469,10 @@ impl UserSecretReconciler<'_> {
         let secret_name = user.secret.clone().unwrap_or_default();
         let cache_key = (user.uid.clone().unwrap_or_default(), secret_name.clone());
 
-        // Each password renewal creates a new *generation* of the user's account. If the user's
-        // spec or status has a newer generation than the cached Secret, the real Secret may already
-        // be renewed. The outdated copy would then cause a second renewal with another password. So
-        // use the cache only if there is no newer generation.
+        // Each password renewal creates a new *generation* of the user's account. Use the cached
+        // Secret only if neither the user's spec nor its status has a newer generation. Otherwise
+        // the real Secret may already be renewed, and the outdated copy would cause a second
+        // renewal with another password.
         let is_current = |cached: &UserSecret| {
             !cached.needs_renewal(user) && cached.newer_account_in_status(user).is_none()
         };
@@ -602,8 +601,8 @@ impl UserSecretReconciler<'_> {
 
         // If the user's status records an account, the user had a Secret before, and somebody has
         // deleted that Secret. Applications still use the recorded account and its password. So
-        // keep that account, and recover its password from the brokers. If no broker has the
-        // password, the password that is already in `data` stays.
+        // keep that account, and recover its password from the brokers. If no broker has it, keep
+        // the new password in `data`.
         //
         // An account that the status does not record may belong to somebody else, so its password
         // is never recovered.

@@ -73,7 +73,7 @@ pub(crate) struct BrokerQuotas<'a> {
     pub(crate) exhausted: &'a [ExhaustedQuota],
 }
 
-/// One limit.
+/// The table row for one quota limit.
 #[derive(Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct QuotaRow {

@@ -289,8 +289,9 @@ fn group_row(
             role_info.role = dledger_role(role_info);
         } else if let Some(max_lag) = max_lag {
             // A slave's lag is the difference between the log ends that the master and the slave
-            // have reported. They have reported at different times, so under load the lag can be
-            // too high. Cap it at the largest lag that the master itself has measured.
+            // have reported. The two reports were made at different times, so under load the
+            // computed lag can be too high. Cap it at the largest lag that the master itself has
+            // measured.
             role_info.lag_bytes = role_info.lag_bytes.map(|lag| lag.min(max_lag));
         }
     }

@@ -25,7 +25,7 @@ pub(crate) struct LiteParentTopicSummary {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct LiteTopicRow {
     pub(crate) broker: String,
-    /// What the broker reports about the lite topic; `None` if the broker has not answered.
+    /// The broker's report about the lite topic; `None` if the broker has not answered.
     pub(crate) info: Option<GetLiteTopicInfoResponseBody>,
 }
 

@@ -29,7 +29,7 @@ pub(crate) const STREAMING_LIMITS: MessageSearchLimits = MessageSearchLimits {
     ..LIMITS
 };
 
-/// A body as text.
+/// A message body, rendered as text for display.
 #[derive(Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct RenderedMessageBody {
@@ -84,12 +84,13 @@ pub(crate) fn body(
     let is_binary = text.is_none_or(|text| text.contains('\0'));
 
     // Valid UTF-8 that contains a NUL counts as binary, and is shown as text only on request.
-    let prefers_text = match requested_form {
-        "text" => true,
-        "hex" => false,
-        _ => !is_binary,
+    let text_to_show = match requested_form {
+        "text" => text,
+        "hex" => None,
+        _ if is_binary => None,
+        _ => text,
     };
-    let Some(text) = text.filter(|_| prefers_text) else {
+    let Some(text) = text_to_show else {
         // A hex dump is about five times as long as its bytes, so show fewer bytes.
         let max_hex_bytes = max_bytes / 4;
         return RenderedMessageBody {
@@ -101,7 +102,7 @@ pub(crate) fn body(
         };
     };
 
-    // A document that is cut cannot be indented, so it is shown as plain text.
+    // A truncated JSON document cannot be indented, so it is shown as plain text.
     let is_cut = content.len() > max_bytes;
     let (form, shown_text) = if requested_form != "text" && !is_cut && is_json_document(text) {
         // If indentation makes the document too long, show it as it was sent.
@@ -283,7 +284,7 @@ pub(crate) fn row(broker: &str, message: &MessageExt) -> MessageRow {
 
 pub(crate) type MessageSearchResults = admin::MessageSearchResults<MessageRow>;
 
-/// One message, with everything that is known of it.
+/// The data of the page that shows one message.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct MessageDetailPage {

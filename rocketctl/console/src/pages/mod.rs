@@ -43,7 +43,7 @@ impl TopicKind {
     }
 }
 
-/// A part of a long list.
+/// One page of a long list of names.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Pagination {

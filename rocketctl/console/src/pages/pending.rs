@@ -59,14 +59,22 @@ pub(crate) struct PendingTransactionsRow {
     pub(crate) is_upper_bound: bool,
 }
 
-/// The status report and the pending message statistics of a master. The result is `Err(true)` if
-/// the master refused the request, and `Err(false)` if it did not respond.
-pub(crate) type PendingStatsResult<'a> =
-    Result<(&'a BrokerStatusReport, &'a PendingMessageStats), bool>;
+/// The reason why the data of a master is missing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum MissingDataReason {
+    /// The master refused a request, for example because the user has no permission.
+    Refused,
+    /// The master has not responded.
+    NoResponse,
+}
 
-/// Builds the page of messages that are waiting for delivery. `brokers` has the name of each
-/// master, with either its status report and pending message statistics, or an error. The error is
-/// `true` if the master refused the request, and `false` if the master did not respond.
+/// The status report and the pending message statistics of a master, or the reason why they are
+/// missing.
+pub(crate) type PendingStatsResult<'a> =
+    Result<(&'a BrokerStatusReport, &'a PendingMessageStats), MissingDataReason>;
+
+/// Builds the page of messages that are waiting for delivery. `brokers` has the name and the data
+/// of each master.
 ///
 /// The page sums timer messages by topic and delayed messages by level. It lists undecided
 /// transactions by broker.
@@ -83,9 +91,11 @@ pub(crate) fn page(brokers: &[(String, PendingStatsResult<'_>)]) -> PendingMessa
     for (name, responses) in brokers {
         let (report, pending) = match responses {
             Ok(responses) => responses,
-            Err(is_refused) => {
+            Err(reason) => {
+                let is_refused = *reason == MissingDataReason::Refused;
+                page.missing.add(name, is_refused);
+
                 // Without a response, the broker's number of transactions is unknown.
-                page.missing.add(name, *is_refused);
                 page.transactions.push(PendingTransactionsRow {
                     broker: name.clone(),
                     open: None,
@@ -125,9 +135,9 @@ pub(crate) fn page(brokers: &[(String, PendingStatsResult<'_>)]) -> PendingMessa
         })
         .collect();
 
-    // A non-empty result is always shown. An empty result is certain only if all brokers have
-    // responded, and otherwise becomes `None`, which means unknown. The same goes for
-    // `supports_timers`, where `false` is the empty result.
+    // If any broker has reported something, such as a row or support for timers, show it. If none
+    // has, the page can say "none" only if all brokers have responded. Otherwise the field is
+    // `None`, which means unknown.
     let is_known = |has_found_any: bool| has_found_any || have_all_responded;
     page.timers = is_known(supports_timers).then_some(supports_timers);
     page.topics = is_known(!topic_rows.is_empty()).then_some(topic_rows);
@@ -280,7 +290,10 @@ mod tests {
 
         // If a broker has not responded, no sum is known, and the page does not claim that there
         // are no messages.
-        let silent = [("c".to_owned(), Err(false)), ("d".to_owned(), Err(true))];
+        let silent = [
+            ("c".to_owned(), Err(MissingDataReason::NoResponse)),
+            ("d".to_owned(), Err(MissingDataReason::Refused)),
+        ];
         let partly = page(&[&known[..], &silent].concat());
         let levels = vec![level(2, Some("5s"), None), level(4, None, None)];
         assert_eq!(partly.levels, Some(levels));

@@ -54,10 +54,11 @@ pub(crate) struct TopicDetailPage {
     pub(crate) knows_all_groups: bool,
     /// The group whose backlog is shown.
     pub(crate) group: Option<String>,
-    /// The broker and id of a queue that receives far more messages than the others.
+    /// The broker name and queue id of the *hot* queue, if there is one. A queue is hot if it
+    /// receives far more messages than the others.
     pub(crate) hot: Option<String>,
-    /// Whether users may send to the topic by hand. Retry topics and the brokers' own topics are
-    /// not meant for that.
+    /// Whether users may send test messages to the topic from the console. Retry topics and the
+    /// brokers' own topics are not meant for that.
     pub(crate) sendable: bool,
     /// A summary of the topic's lite topics, or `None` if the topic is not a parent of lite topics.
     pub(crate) lite: Option<LiteParentTopicSummary>,

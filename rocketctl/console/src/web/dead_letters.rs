@@ -68,7 +68,7 @@ pub(super) async fn list(visit: ConsoleRequestContext) -> Response {
     };
 
     // By default, list only the groups that have a dead-letter topic. The query parameter `all`
-    // lists every group. Those are found through their retry topics, because every group has one.
+    // lists all groups. Every group has a retry topic, so find the groups through those topics.
     let groups_with_topic = |prefix: &'static str| {
         topic_names
             .iter()

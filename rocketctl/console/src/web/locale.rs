@@ -248,8 +248,8 @@ impl DisplayLocale {
     /// Registers the template filters that translate and format values for this locale.
     pub(super) fn add_to(&self, templates: &mut Environment<'static>) {
         // The filter `t` translates a text, and then replaces each `{}` in the translation with the
-        // next of `values`. A value may itself contain `{}`. That is changed to `{ }`, so that it
-        // is not mistaken for the next placeholder.
+        // next of `values`. If a value itself contains `{}`, change that to `{ }`, so that it is
+        // not mistaken for the next placeholder.
         let language = self.language;
         templates.add_filter("t", move |text: String, values: Option<Vec<String>>| {
             let mut translation = language.translate(&text).to_owned();

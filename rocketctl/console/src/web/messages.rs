@@ -332,8 +332,8 @@ pub(super) async fn read(
     Ok((route, message))
 }
 
-/// Returns the trace records of the message `message_id`, oldest first. `broker_address` is the address of
-/// the broker that stores the message.
+/// Returns the trace records of the message `message_id`, oldest first. `broker_address` is the
+/// address of the broker that stores the message.
 ///
 /// The list is empty if the trace topic does not exist. Returns `None` if the trace topic cannot be
 /// searched, for example because a server does not respond.
@@ -356,8 +356,8 @@ async fn trace(
         return Some(Vec::new());
     };
 
-    // A trace message describes other messages, and has their ids as its keys. So search for `message_id`
-    // as a key.
+    // The keys of a trace message are the ids of the messages that it describes. So search for
+    // `message_id` as a key.
     let query = MessageKeyQuery::new(topic, MessageKeyKind::Key, message_id, MAX_TRACE_MESSAGES);
     let admin = request.cluster.admin();
     let trace_messages = admin.query_topic(route, &query).await.ok()?;
@@ -490,8 +490,11 @@ mod tests {
     async fn unknown_values_are_not_shown_as_absent() {
         let visit = visit("/waiting").await;
         let brokers = [
-            ("b-0".to_owned(), Err(false)),
-            ("b-1".to_owned(), Err(true)),
+            (
+                "b-0".to_owned(),
+                Err(pending::MissingDataReason::NoResponse),
+            ),
+            ("b-1".to_owned(), Err(pending::MissingDataReason::Refused)),
         ];
         let page = visit
             .render("waiting.html", &pending::page(&brokers))

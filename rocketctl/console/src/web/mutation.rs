@@ -15,7 +15,7 @@ use super::ConsoleAppState;
 use super::request_context::{ConsolePageError, ConsoleRequestContext};
 use crate::cache::CacheReader;
 
-/// How long the body of a form may take to arrive after its headers.
+/// The timeout for receiving the body of a form, counted from the arrival of the request's headers.
 const FORM_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A form that was submitted from one of the console's own pages. A handler that takes this type as

@@ -8,7 +8,8 @@ use futures::future::join_all;
 
 use super::request_context::{ConsolePageError, ConsoleRequestContext};
 use crate::cache::missing_brokers;
-use crate::pages::{self, clients, pending};
+use crate::pages::pending::{self, MissingDataReason};
+use crate::pages::{self, clients};
 use crate::{consumers, health_check};
 
 /// The maximum number of consumer groups on the overview page.
@@ -116,13 +117,15 @@ pub(super) async fn waiting(visit: ConsoleRequestContext) -> Response {
     });
     let responses = join_all(requests).await;
 
-    // Build a `Result` for each broker. It is `Ok` with the report and the statistics if both have
-    // arrived. Otherwise it is `Err` with a flag that says whether the broker refused a request.
+    // A broker's data can be used only if both its report and its statistics have arrived.
     let mut brokers = Vec::new();
     for ((name, _), (report, stats)) in masters.into_iter().zip(&responses) {
-        let values = report.value.as_deref().zip(stats.value.as_deref());
-        let is_refused = report.is_refused() || stats.is_refused();
-        brokers.push((name, values.ok_or(is_refused)));
+        let data = match report.value.as_deref().zip(stats.value.as_deref()) {
+            Some(values) => Ok(values),
+            None if report.is_refused() || stats.is_refused() => Err(MissingDataReason::Refused),
+            None => Err(MissingDataReason::NoResponse),
+        };
+        brokers.push((name, data));
     }
 
     visit.show("waiting.html", &pending::page(&brokers))

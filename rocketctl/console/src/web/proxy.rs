@@ -184,8 +184,7 @@ async fn fetch_password(app: &ConsoleAppState, user: &str) -> Result<String, Con
         .map_err(ConsolePageError::offline)?;
 
     // Use the answer of the first master that has the user. If no master has the user, return
-    // `failure`. The answer "no such user" overwrites an earlier failure, whereas a failed request
-    // does not.
+    // `failure`, in which the answer "no such user" takes precedence over a failed request.
     let mut failure = None;
     for (_, address) in &masters {
         match app.cluster.admin().user(address, user).await {

@@ -85,7 +85,7 @@ pub(super) fn credentials(user: &str, password: &str) -> Credentials {
 }
 
 /// Everything that a handler knows about a request: the user, the query parameters, and how to
-/// present the response. Handlers receive this context in a parameter named `visit`.
+/// present the response.
 pub(super) struct ConsoleRequestContext {
     app: Arc<ConsoleAppState>,
     /// The cluster as the signed-in user sees it.
@@ -134,8 +134,9 @@ impl FromRequestParts<Arc<ConsoleAppState>> for ConsoleRequestContext {
                 .remove("format")
                 .is_some_and(|format| format == "json");
 
-        // Each preference is stored in a cookie. A value in the query overrides the cookie, and the
-        // response then saves that value in the cookie.
+        // Each preference is stored in a cookie. A value in the query overrides the cookie. In that
+        // case, `take_preference` removes the parameter from the query, and adds a `Set-Cookie`
+        // header that saves the new value.
         let mut set_cookie_headers = Vec::new();
         let take_preference = |name: &str| match query.remove(name) {
             Some(raw_value) => {

@@ -51,8 +51,8 @@ pub(super) async fn broker(Path(address): Path<String>, visit: ConsoleRequestCon
         return not_registered().show(&visit);
     };
 
-    // Fetch the status of each member of the group, and this broker's config. The cache keeps a
-    // status longer the more brokers a page shows. Pass a count of 1, to get the freshest status.
+    // Fetch the status of each member of the group, and this broker's config. The TTL of a cached
+    // status grows with the number of brokers, so pass a count of 1 to get the freshest status.
     let broker_count = 1;
     let report_requests = registered_group.broker_addrs.values().map(async |member| {
         (

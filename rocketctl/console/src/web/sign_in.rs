@@ -87,9 +87,9 @@ impl ConsoleSessionStore {
 
     /// Returns the user of the session that matches the predicate.
     ///
-    /// If the session's credentials are due for a check and the brokers reject them, all sessions
-    /// with these credentials end. If no broker responds, the sessions stay valid, and the pages
-    /// report the outage.
+    /// The session's credentials are periodically checked with the brokers. If the brokers reject
+    /// them, all sessions with these credentials end. If no broker responds, the sessions stay
+    /// valid, and the pages report the outage.
     async fn user_context(
         &self,
         app: &ConsoleAppState,
@@ -105,14 +105,17 @@ impl ConsoleSessionStore {
 
         // The outcome of the check applies to every session with these credentials: they all end,
         // or they all count as verified.
-        self.by_cookie.lock().retain(|_, other| {
-            let has_same_credentials = other.credentials == session.credentials;
-            if has_same_credentials {
+        let mut sessions = self.by_cookie.lock();
+        if is_refused {
+            sessions.retain(|_, other| other.credentials != session.credentials);
+            return None;
+        }
+        for other in sessions.values_mut() {
+            if other.credentials == session.credentials {
                 other.verified_at = Instant::now();
             }
-            !(has_same_credentials && is_refused)
-        });
-        (!is_refused).then_some(session.user_context)
+        }
+        Some(session.user_context)
     }
 
     /// Starts a session. Returns the session key, which goes into the cookie, and the user's
@@ -184,8 +187,9 @@ fn session_to_end<'a>(sessions: &[(&'a str, &str, Instant)], user: &str) -> Opti
     evicted.map(|(key, ..)| *key)
 }
 
-/// Returns whether at least one master refuses the user and no master accepts the user. A refusal
-/// does not count if another master accepts, because a new master may not have all users yet.
+/// Returns true if the masters reject the credentials of the user: at least one master refuses
+/// them, and none accepts them. One acceptance is enough, because a new master may not have all
+/// users yet.
 async fn is_refused(app: &ConsoleAppState, viewer: &ConsoleUserContext) -> bool {
     let masters = app.cluster.reader().masters().await.unwrap_or_default();
     let mut checks: FuturesUnordered<_> = masters

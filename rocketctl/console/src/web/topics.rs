@@ -68,6 +68,8 @@ pub(super) async fn list(visit: ConsoleRequestContext) -> Response {
             info.cluster_addr_table.contains_key(name) || info.broker_addr_table.contains_key(name)
         })
     };
+
+    // List only the topics of the selected kind.
     let has_selected_kind = |name: &&String| {
         let topic_kind = match TopicKind::of(name) {
             TopicKind::Normal if is_named_after_cluster_or_broker(name) => "system",

@@ -67,7 +67,7 @@ fn probes_suffice(cluster: &ValidatedClusterSpec, observed: &ObservedCluster) ->
     !has_elections && !is_migrating && keeps_all_groups && are_all_ready
 }
 
-/// Whether the plan has nothing left to do or to wait for.
+/// Returns true if the plan has no remaining actions and is not waiting for anything.
 fn is_finished(plan: &ReconcilePlan) -> bool {
     plan.is_converged()
         && plan.config_updates.is_empty()
@@ -390,10 +390,8 @@ impl Supervisor {
     /// Adjusts the parts of the servers' reports that differ from what they would report in
     /// Kubernetes.
     fn make_reports_match_kubernetes(&self, observed: &mut ObservedCluster) {
-        // When pods share one address, a broker learns of a new name server only by restarting. But
-        // the planner delays that restart until two conditions hold: the broker has registered with
-        // all name servers, and the new name server is ready. Without the restart, the planner
-        // would wait forever. So pretend that both conditions already hold.
+        // When pods share one address, a broker gets a fixed list of name servers at its start. The
+        // list is stale if the name servers have changed since then.
         let has_stale_list = |pod: &LocalPodSpec| {
             self.desired_pod(&pod.name)
                 .is_some_and(|new| new.fixed_name_servers() != pod.fixed_name_servers())
@@ -406,6 +404,10 @@ impl Supervisor {
                 // Replace it with the hash of the file in the ConfigMap, which is what the planner
                 // expects.
                 report.config_hash.clone_from(&handle.pod.config_hash);
+
+                // Only a restart replaces a stale list. But the planner delays that restart until
+                // the broker has registered with all name servers and the new name server is ready,
+                // so it would wait forever. Pretend that both conditions already hold.
                 report.registered |= has_stale_list(&handle.pod);
                 pod.ready |=
                     is_any_list_stale && handle.pod.program == LocalPodProgramKind::NameServer;
@@ -441,20 +443,12 @@ impl Supervisor {
         let desired_pods: Vec<_> = local_cluster.pods.into_iter().map(Arc::new).collect();
 
         // Return early if the objects are the same as in the previous call. That call may have been
-        // cancelled before it had updated every pod, so also check that no running pod needs an
-        // update.
-        let needs_no_update = |desired: &Arc<LocalPodSpec>| {
-            self.pods.get(&desired.name).is_some_and(|running| {
-                let is_up_to_date = running.pod == *desired;
-                // A pod that needs a restart gets no update here, because restarts are the
-                // planner's job.
-                let needs_restart = || !running.pod.can_update_in_place_to(desired);
-                is_up_to_date || needs_restart()
-            })
-        };
+        // cancelled halfway, so also check that no pod still has to be started or updated.
         if self.applied_objects == plan.objects
             && self.desired_pods == desired_pods
-            && desired_pods.iter().all(needs_no_update)
+            && !desired_pods
+                .iter()
+                .any(|pod| self.needs_start_or_update(pod))
         {
             return Ok(false);
         }
@@ -481,6 +475,15 @@ impl Supervisor {
         self.remove_surplus_pods().await;
         self.start_or_update_pods(&desired_pods).await;
         Ok(true)
+    }
+
+    /// Returns true if the pod has not been started, or if its spec has changed in a way that needs
+    /// no restart. Changes that need a restart are ignored, because restarts are the planner's job.
+    fn needs_start_or_update(&self, desired: &Arc<LocalPodSpec>) -> bool {
+        let Some(running) = self.pods.get(&desired.name) else {
+            return true;
+        };
+        running.pod != *desired && running.pod.can_update_in_place_to(desired)
     }
 
     /// Starts the pods that are missing, and updates those whose change needs no restart.

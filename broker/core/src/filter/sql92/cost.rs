@@ -7,7 +7,7 @@ use store::FilterCost;
 use super::{CACHED_PROPERTIES, SqlComparisonOperator, SqlNode, SqlSubstringMatcher};
 use crate::filter::PROPERTY_LOOKUP_COST;
 
-/// The steps for visiting one node of the expression.
+/// The cost of visiting one node of the expression, in steps.
 const NODE_STEPS: usize = 8;
 
 impl SqlNode {

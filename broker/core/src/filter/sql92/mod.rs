@@ -403,7 +403,7 @@ impl SqlComparisonOperator {
             (SqlValue::Bool(_), SqlValue::Number(_)) | (SqlValue::Number(_), SqlValue::Bool(_)) => {
                 false
             }
-            // What remains is a number compared with a number or with text.
+            // In the remaining cases, a number is compared with a number or with text.
             _ => left.number()?.compare(right.number()?) == Ordering::Equal,
         })
     }

@@ -133,10 +133,10 @@ pub(super) fn parse(text: &str) -> SqlParseResult<SqlExpression> {
     parser.advance()?;
     let root = into_condition(parser.parse_or()?)?;
 
-    // Like upstream, ignore any text after a complete expression. The exception is an expression
-    // that can never be true, because the next word was then probably meant as an operator. For
-    // example, the complete expression in `a EQUALS 1` is just `a`, so `EQUALS` is reported as an
-    // unknown operator.
+    // Like upstream, ignore any text after a complete expression, unless that expression can never
+    // be true. In that case, the next word was probably meant as an operator. For example, the
+    // complete expression in `a EQUALS 1` is just `a`, so `EQUALS` is reported as an unknown
+    // operator.
     let first_unparsed_word = if parser.token == SqlToken::End {
         None
     } else if root.is_never_true() {

@@ -1,8 +1,8 @@
 //! Consumer offsets of light queues, of which there may be millions.
 //!
-//! The offset of a light queue is stored in one of two places. While there is more to store than
-//! its value, the offset has a *cell*: its own locked entry, like any other offset. For example,
-//! the offset may not be in the state log yet, or a reset may be pending. Afterwards the offset
+//! The offset of a light queue is stored in one of two places. While the offset has state besides
+//! its value, it has a *cell*: its own locked entry, like any other offset. For example, the offset
+//! may not be in the state log yet, or a reset may be pending. Once that state is gone, the offset
 //! becomes *idle*: it is stored as a plain number in a compact map. An offset is never in both
 //! places, and moves only while the table of cells is locked for writing.
 
@@ -21,8 +21,8 @@ use super::{ConsumerOffsetManager, GroupTopicOffsets, OffsetCell};
 /// state log, none of them is exported. The value is the number of light queues that Apache's
 /// broker allowed before 5.5.
 const MAX_EXPORTED: usize = 20_000;
-/// The maximum number of cells that one round of compaction retries. A cell that could not become
-/// idle in one round is retried in later rounds, oldest cell first.
+/// A round of *compaction* replaces cells by idle offsets. A cell that could not become idle in one
+/// round is retried in later rounds, oldest cell first. Each round retries at most this many cells.
 const RETRIED_CELLS: usize = 4096;
 /// How many cells or offsets are handled for each acquisition of a lock.
 const PAGE: usize = 512;
@@ -123,6 +123,7 @@ impl ConsumerOffsetManager {
     pub(super) fn new_cell(&self, group: &str, topic: &str) -> Arc<OffsetCell> {
         let cell = OffsetCell::default();
         if store::is_light_queue(topic) {
+            // Register the cell, so that `release_light_cells` can make its offset idle again.
             self.light_queue_compaction_queue
                 .lock()
                 .new_keys
@@ -139,6 +140,8 @@ impl ConsumerOffsetManager {
                 self.counts.on_light_queues.fetch_add(1, Ordering::Relaxed);
             }
         } else {
+            // Only light queues have idle offsets, so this pair of group and topic is new. Count
+            // it.
             self.counts.on_topics.fetch_add(1, Ordering::Relaxed);
             if topic.starts_with(RETRY_GROUP_TOPIC_PREFIX) {
                 self.counts.on_retry_topics.fetch_add(1, Ordering::Relaxed);

@@ -16,7 +16,7 @@ use crate::metadata::shares::{TableUsage, limit_of};
 #[derive(Debug, Default)]
 pub(super) struct ConsumerOffsetCounts {
     pub(super) on_topics: AtomicUsize,
-    /// The part of [`Self::on_topics`] that is on retry topics.
+    /// How many of the pairs in [`Self::on_topics`] have a retry topic.
     pub(super) on_retry_topics: AtomicUsize,
     pub(super) on_light_queues: AtomicUsize,
 }
@@ -88,11 +88,12 @@ impl ConsumerOffsetManager {
         !matches!(self.locate(group, topic), OffsetLocation::Idle(None))
     }
 
-    /// How many offsets there are on light queues, or else on all other topics.
+    /// Returns the number of offsets and their limit. `is_for_light_queues` selects between the
+    /// offsets on light queues and those on all other topics.
     ///
-    /// With access control, offsets on retry topics are exempt from the limit. They are added even at
-    /// the limit, so one user could otherwise take the room of all others with them. The
-    /// [extra blocks of queues](super::queue_blocks) are always exempt.
+    /// With access control, offsets on retry topics are exempt from the limit. Such offsets are
+    /// added even when the limit is reached. If they counted, one user could use them to leave no
+    /// room for other users. The [extra blocks of queues](super::queue_blocks) are always exempt.
     #[inline]
     pub(crate) fn usage(&self, config: &BrokerConfig, is_for_light_queues: bool) -> TableUsage {
         let counts = &self.counts;
@@ -117,8 +118,9 @@ impl ConsumerOffsetManager {
         }
     }
 
-    /// Recounts the offsets for [`Self::check_room`]. The time taken is proportional to the number
-    /// of groups, or to the number of offsets on topics if any of them were removed.
+    /// Recounts the offsets for [`Self::check_room`]. Normally this takes time in proportion to the
+    /// number of groups. If offsets on topics were removed, it takes time in proportion to the
+    /// number of all offsets on topics.
     pub fn recount(&self) {
         let groups = self.offsets_by_group.read();
         let cells: usize = groups.values().map(HashMap::len).sum();

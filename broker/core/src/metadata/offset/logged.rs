@@ -263,8 +263,8 @@ impl ConsumerOffsetManager {
         !self.group_topics_pending_state_log.lock().is_empty()
     }
 
-    /// Forgets which offsets have changed and still have to be logged. This is for use with a state
-    /// log snapshot, which includes or replaces all offsets.
+    /// Forgets which offsets still have to be logged. Call this when writing or loading a state log
+    /// snapshot, because a snapshot covers all offsets.
     pub(crate) fn clear_unlogged(&self) {
         let keys = std::mem::take(&mut *self.group_topics_pending_state_log.lock());
         for cell in keys

@@ -79,7 +79,8 @@ struct GroupTopicOffsets {
     /// On a master: the queues whose committed offset or pending reset has not been written to the
     /// state log yet.
     queue_ids_pending_state_log: BTreeSet<i32>,
-    /// Whether the topic is among the group's [`ConsumerOffsetManager::active_topics`].
+    /// Whether the group has received messages from the topic, or committed an offset for it, on
+    /// this broker. See [`ConsumerOffsetManager::active_topics`].
     has_consumed_here: bool,
 }
 
@@ -171,7 +172,7 @@ struct ConsumerOffsetsToClamp {
     groups: Vec<(Box<str>, Arc<OffsetCell>)>,
 }
 
-/// Where the JSON form of the offsets will be used: in the offset file or in a response.
+/// Selects the JSON form of the offsets: that of the offset file, or that of a response.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum OffsetJsonForm<'a> {
     /// `consumerOffset.json`, which has some fields that a response lacks.
@@ -885,7 +886,7 @@ impl ConsumerOffsetManager {
         })
     }
 
-    /// Empties [`Self::active_topics`].
+    /// Forgets which topics the group has used on this broker; see [`Self::active_topics`].
     pub fn clear_active_topics(&self, group: &str) {
         let groups = self.offsets_by_group.read();
         let Some(topics) = groups.get(group) else {

@@ -1,4 +1,4 @@
-//! Counts the offsets on topics with many queues by their size.
+//! Gives consumer offsets more weight in the users' shares if their topic has many queues.
 //!
 //! A pair of group and topic needs memory for each queue. In the users'
 //! [shares](crate::metadata::shares), it therefore counts as one more entry for each
@@ -13,13 +13,13 @@ use runtime::sync::Mutex;
 use super::{ConsumerOffsetManager, GroupTopicOffsets};
 use crate::metadata::topic::{TopicConfigManager, extra_queue_blocks};
 
-/// The extra blocks of queues of all pairs of group and topic.
+/// Counts the extra blocks of queues, summed over all pairs of group and topic.
 #[derive(Default)]
 pub(super) struct PairQueueBlocks {
     /// The source of the topics' sizes. If this is `None`, no blocks are counted.
     topics: Option<Arc<TopicConfigManager>>,
-    /// Blocks are added immediately, but removed only by
-    /// [`ConsumerOffsetManager::recount_queue_blocks`].
+    /// The number of extra blocks. New blocks are added immediately, but blocks are subtracted only
+    /// by [`ConsumerOffsetManager::recount_queue_blocks`].
     pub(super) count: AtomicUsize,
     /// The version of the topic table at the last recount, or `None` if a recount is due. No other
     /// lock is taken while this one is held.
@@ -33,8 +33,8 @@ impl PairQueueBlocks {
 }
 
 impl GroupTopicOffsets {
-    /// The extra blocks up to the last queue that has an offset. Offsets outlive their queues, so
-    /// there may be more of these blocks than the topic has.
+    /// The number of extra blocks up to the last queue that has an offset. Offsets outlive their
+    /// queues, so this number may exceed the topic's current number of extra blocks.
     fn used_extra_blocks(&self) -> usize {
         let last_queue_id = [&self.committed, &self.pulled, &self.pending_resets]
             .into_iter()
@@ -45,12 +45,13 @@ impl GroupTopicOffsets {
 }
 
 impl ConsumerOffsetManager {
-    /// Makes each pair of group and topic count by the size of that topic in `topics`.
+    /// Enables the counting of blocks. `topics` provides each topic's number of queues.
     pub fn count_queue_blocks_of(&mut self, topics: Arc<TopicConfigManager>) {
         self.queue_blocks.topics = Some(topics);
     }
 
-    /// How many more entries than one a new pair on this topic counts as.
+    /// The number of extra blocks of queues that a new pair on this topic has. The pair counts as
+    /// one entry, plus one for each extra block.
     pub(crate) fn extra_blocks_per_pair(&self, topic: &str) -> usize {
         let Some(topics) = &self.queue_blocks.topics else {
             return 0;
@@ -71,7 +72,8 @@ impl ConsumerOffsetManager {
             .collect()
     }
 
-    /// Counts the blocks that existing pairs are about to get, because their topic grows.
+    /// Adds `block_count` to the count in advance. Call this when a topic is about to get more
+    /// queues, which gives its existing pairs more blocks.
     pub(crate) fn expect_queue_blocks(&self, block_count: usize) {
         let blocks = &self.queue_blocks;
         blocks.count.fetch_add(block_count, Ordering::Relaxed);

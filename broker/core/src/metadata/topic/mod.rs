@@ -244,7 +244,7 @@ impl Topic {
         queue_id.checked_rem(queues).unwrap_or(0)
     }
 
-    /// See [`extra_queue_blocks`].
+    /// The number of this topic's blocks of queues after the first; see [`extra_queue_blocks`].
     pub(crate) fn extra_queue_blocks(&self) -> usize {
         extra_queue_blocks(
             self.config
@@ -253,7 +253,7 @@ impl Topic {
         )
     }
 
-    /// Returns a queue of this topic if [`Self::queue`] has returned it before.
+    /// Returns a queue of this topic only if it is cached from an earlier call of [`Self::queue`].
     #[inline]
     pub fn cached_queue(&self, queue_id: i32) -> Option<&Arc<ConsumeQueue>> {
         let queues = &self.runtime_state.get()?.queues;
@@ -357,8 +357,9 @@ fn limit_queue_count(queue_count: i32) -> i32 {
     i32::try_from(MAX_QUEUES_PER_TOPIC).map_or(queue_count, |limit| queue_count.min(limit))
 }
 
-/// Returns how many blocks of [`QUEUES_PER_BLOCK`] queues a topic with this many queues has besides
-/// the first block, which counts as a part of the topic.
+/// Returns the number of *extra blocks* of a topic with `queue_count` queues. A topic's queues are
+/// counted in blocks of [`QUEUES_PER_BLOCK`]. The first block counts as a part of the topic itself,
+/// and all further blocks are extra.
 pub(crate) fn extra_queue_blocks(queue_count: i32) -> usize {
     let queues = usize::try_from(limit_queue_count(queue_count)).unwrap_or(0);
     queues.saturating_sub(1) / QUEUES_PER_BLOCK
@@ -525,8 +526,9 @@ impl TopicConfigManager {
 
     /// Checks that there is room for the topics in `names` that do not exist yet.
     ///
-    /// With access control, existing retry and dead-letter topics do not count. They are created even
-    /// at the limit, so one user could otherwise take the room of all others with them.
+    /// With access control, existing retry and dead-letter topics do not count. Such topics are
+    /// created even when the limit is reached. If they counted, one user could use them to leave no
+    /// room for other users.
     ///
     /// # Errors
     ///

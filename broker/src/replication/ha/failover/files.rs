@@ -23,7 +23,7 @@ const COPY_BYTES: u64 = 256 << 10;
 /// disk space, so that [`write`](fn@write) also works on a full disk.
 const BLOCK_BYTES: usize = 4 << 10;
 
-/// The content of a member's [`ReplicaStateFiles`].
+/// The id, the epochs and the state that a member saves in its [`ReplicaStateFiles`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct PersistedMemberState {
     pub(super) id: ReplicaId,
@@ -87,6 +87,9 @@ impl ReplicaStateFiles {
             remove(&*self.disk, &self.epochs_path)?;
         }
 
+        // A power cut may have destroyed messages that this member has acknowledged, so the member
+        // can no longer be *trusted* to have them. A member without a state file is untrusted
+        // anyway.
         if store.last_shutdown() != LastShutdown::PowerLost
             || !self.disk.exists(&self.state_path)?
         {

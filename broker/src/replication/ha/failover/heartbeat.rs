@@ -24,9 +24,9 @@ const QUIET_OUTAGE: Duration = Duration::from_secs(10);
 /// How long a stopping master waits for the name servers, which host the controller, to elect a
 /// leader among themselves.
 const CONTROLLER_ELECTION_LIMIT: Duration = Duration::from_secs(3);
-/// A member may reach the controller but be unable to register with any name server. After this
-/// many election timeouts in that state, the member becomes ineligible to lead, because no client
-/// could find it.
+/// The number of election timeouts for which a member may fail to register with any name server,
+/// although it reaches the controller. After that, the member becomes ineligible to lead, because
+/// no client could find it.
 const UNREGISTERED_TIMEOUTS: u32 = 3;
 /// While the controller does not respond, this member asks the other members for the group's state
 /// at this interval.
@@ -51,8 +51,8 @@ struct HeartbeatForwarder {
     address: String,
     /// The leader's id in `controllerDLegerPeers`.
     leader_id: String,
-    /// When direct heartbeats are tried again. `None` if the follower forwards only the current
-    /// heartbeat.
+    /// The time at which the member tries to reach the leader directly again. `None` if the
+    /// follower forwards only the current heartbeat.
     expires_at: Option<Instant>,
 }
 
@@ -249,8 +249,8 @@ async fn send(
                 };
             }
             Ok(response) => return read_response(address, response),
-            // The error of a sole name server explains why no leader was found. The error of one
-            // among several does not, so it is dropped.
+            // If there is only one name server, its error explains why no leader was found. With
+            // several name servers, a single error explains nothing, so it is dropped.
             Err(error) if addresses.len() == 1 => failure_reason = error.into(),
             Err(_) => {}
         }

@@ -47,7 +47,7 @@ pub(crate) struct FailoverService {
     /// Notified after each call of [`Self::publish_member_state`]. That method is called after
     /// heartbeats and after reports from slaves.
     pub(super) state_refreshed: Notify,
-    /// Set while this member is unfit to lead and the controller has not named a successor.
+    /// Set while this member is unfit to lead and no other member is expected to take over.
     is_unfit_without_successor: AtomicBool,
     heartbeat_requested: Notify,
 }
@@ -222,11 +222,12 @@ impl FailoverService {
         self.save().await
     }
 
-    /// Marks a slave as untrusted when replication has stopped permanently. Blocks.
+    /// If this member is a slave, marks it as untrusted. Call this when replication has stopped
+    /// permanently. Blocks.
     ///
     /// The master continues without this slave. The controller may never learn that the slave has
-    /// fallen behind. It may also lose that knowledge if the name servers lose their volumes. So
-    /// the slave itself records that it must catch up before it can be elected.
+    /// fallen behind, or may forget it if the name servers lose their volumes. So the slave itself
+    /// records that it must catch up before it can be elected.
     pub(super) fn distrust_if_slave(&self) {
         if self.member().last_report().activity != ReplicaActivityInEpoch::Following {
             return;
@@ -368,8 +369,8 @@ impl FailoverService {
         );
 
         // Let consumers read up to the confirm offset, and acknowledge the waiting sends that are
-        // now covered. This thread must not hang in a write, because it has to hand over the master
-        // role if the disk hangs.
+        // now covered. Do not write the log here: if the disk hangs, this thread must stay free to
+        // hand over the master role.
         store.advance_confirm_without_writing(watermarks.confirm_offset);
         acks.release_replicated(&store.watermarks(), replicas.replicated_position());
         Some((result, watermarks))

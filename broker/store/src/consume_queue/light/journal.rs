@@ -111,8 +111,8 @@ impl LightQueueJournal {
         self.dir.with_extension("used")
     }
 
-    /// Whether a journal has existed, but something other than the broker has deleted all its
-    /// files.
+    /// Returns true if a journal once existed, but something other than the broker has deleted all
+    /// its files.
     pub(super) fn is_lost(&self) -> Result<bool, StoreError> {
         if self.has_files() {
             return Ok(false);

@@ -67,8 +67,8 @@ impl LightQueueIndex {
             return self.reset_for_rebuild();
         };
 
-        // The saved heads point to journal entries, the oldest of which may lie at
-        // `expiry_applied_until`. So the journal must still reach back that far.
+        // The saved heads may point to journal entries as far back as `expiry_applied_until`. So
+        // the journal must still reach back that far.
         let lacks_old_entries = self.journal.start() > coverage.expiry_applied_until;
         if lacks_old_entries || self.journal.is_lost()? {
             return self.reset_for_rebuild();
@@ -80,8 +80,8 @@ impl LightQueueIndex {
             true // Continue the scan.
         })?;
 
-        // The newest entries to which the saved heads point may end at `partly_included_until`. So
-        // the valid part of the journal must reach at least that far.
+        // The saved heads may point to journal entries up to `partly_included_until`. So the valid
+        // part of the journal must reach at least that far.
         let has_all_entries =
             (coverage.partly_included_until..=self.journal.end()).contains(&valid_end);
         if !has_all_entries {
@@ -171,62 +171,84 @@ impl LightQueueIndex {
         progress: &mut SnapshotProgress,
         truncated_journal_end: Option<u64>,
     ) -> Result<(), StoreError> {
-        let journal = &self.journal;
-        // The *log point* is the place in the commit log up to which records have been applied to
-        // the heads.
-        let log_point_and_journal_end = || {
-            let heads = self.queue_states.lock();
-            (
-                heads.dispatched_until,
-                truncated_journal_end.unwrap_or_else(|| journal.end()),
-            )
-        };
-        let (log_point, journal_end_before) = log_point_and_journal_end();
+        let (log_point, journal_end_before) = self.log_point_and_journal_end(truncated_journal_end);
         progress.journal_end_at_last_attempt = journal_end_before;
 
-        let new_table_path = journal.dir.join(NEW_TABLE);
-        let write_table = || -> Result<SnapshotCoverage, StoreError> {
-            // Write out the journal's buffered entries first.
-            journal.write()?;
-            let file =
-                create_empty(&*journal.disk, &new_table_path).map_err(journal.error("create"))?;
-            let heads_len = self.write_heads(&file)?;
-
-            let (_, journal_end_after) = log_point_and_journal_end();
-            let coverage = SnapshotCoverage {
-                fully_included_until: journal_end_before,
-                partly_included_until: journal_end_after,
-                expiry_applied_until: progress.expired_until_journal_position,
-            };
-            let last_entry = JournalEntry {
-                commit_log_point: log_point,
-                queue_name: "", // This entry belongs to no queue.
-                payload: JournalPayload::TableEnd(coverage),
-            };
-            let mut bytes = Vec::new();
-            last_entry.encode(&mut bytes);
-            write_all_at(&*journal.disk, &file, &bytes, heads_len)
-                .map_err(journal.error("write"))?;
-
-            // The heads point into the journal, so the journal must be durable before the table is.
-            journal.write()?;
-            journal.sync()?;
-            journal
-                .disk
-                .sync_data(&file)
-                .map_err(journal.sync_error())?;
-            journal
-                .disk
-                .rename(&new_table_path, &journal.dir.join(TABLE))
-                .map_err(journal.error("rename"))?;
-            Ok(coverage)
-        };
-
-        progress.saved_journal_positions = write_table().inspect_err(|_| {
+        let result = self.replace_table(
+            log_point,
+            journal_end_before,
+            progress.expired_until_journal_position,
+            truncated_journal_end,
+        );
+        let journal = &self.journal;
+        if result.is_err() {
             // The usual cause is a full disk, so do not leave the incomplete file behind.
-            let _ = journal.disk.remove_file(&new_table_path);
-        })?;
+            let _ = journal.disk.remove_file(&journal.dir.join(NEW_TABLE));
+        }
+
+        progress.saved_journal_positions = result?;
         journal.sync_directory()
+    }
+
+    /// Returns the point in the commit log up to which records have been applied to the heads, and
+    /// the end of the journal at the same moment. If `truncated_journal_end` is given, it is
+    /// returned as the journal's end.
+    fn log_point_and_journal_end(
+        &self,
+        truncated_journal_end: Option<u64>,
+    ) -> (CommitLogPoint, u64) {
+        let heads = self.queue_states.lock();
+        let journal_end = truncated_journal_end.unwrap_or_else(|| self.journal.end());
+        (heads.dispatched_until, journal_end)
+    }
+
+    /// Writes a new table to a temporary file, syncs that file, and renames it over the old table.
+    /// Returns which part of the journal the new table covers. [`Self::save`] explains the journal
+    /// positions.
+    fn replace_table(
+        &self,
+        log_point: CommitLogPoint,
+        journal_end_before: u64,
+        expiry_applied_until: u64,
+        truncated_journal_end: Option<u64>,
+    ) -> Result<SnapshotCoverage, StoreError> {
+        let journal = &self.journal;
+        let new_table_path = journal.dir.join(NEW_TABLE);
+
+        // Write out the journal's buffered entries first.
+        journal.write()?;
+        let file =
+            create_empty(&*journal.disk, &new_table_path).map_err(journal.error("create"))?;
+        let heads_len = self.write_heads(&file)?;
+
+        // End the table with an entry that says which part of the journal it covers.
+        let (_, journal_end_after) = self.log_point_and_journal_end(truncated_journal_end);
+        let coverage = SnapshotCoverage {
+            fully_included_until: journal_end_before,
+            partly_included_until: journal_end_after,
+            expiry_applied_until,
+        };
+        let last_entry = JournalEntry {
+            commit_log_point: log_point,
+            queue_name: "", // This entry belongs to no queue.
+            payload: JournalPayload::TableEnd(coverage),
+        };
+        let mut bytes = Vec::new();
+        last_entry.encode(&mut bytes);
+        write_all_at(&*journal.disk, &file, &bytes, heads_len).map_err(journal.error("write"))?;
+
+        // The heads point into the journal, so the journal must be durable before the table is.
+        journal.write()?;
+        journal.sync()?;
+        journal
+            .disk
+            .sync_data(&file)
+            .map_err(journal.sync_error())?;
+        journal
+            .disk
+            .rename(&new_table_path, &journal.dir.join(TABLE))
+            .map_err(journal.error("rename"))?;
+        Ok(coverage)
     }
 
     /// Writes the heads of all queues to a new table, page by page. Returns the number of bytes

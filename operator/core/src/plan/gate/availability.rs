@@ -37,9 +37,9 @@ pub(in crate::plan) fn may_accept_messages(cluster: &ValidatedClusterSpec, group
     let broker = &cluster.broker;
 
     // At least one candidate for master must be unfenced. If the master is elected, every broker of
-    // the group is a candidate. With fixed roles, only the first broker is a candidate. The same
-    // holds while failover is being turned off, because the first broker then becomes the master
-    // even if it is fenced.
+    // the group is a candidate. With fixed roles, only the first broker is a candidate. The first
+    // broker is also the only candidate while failover is being turned off, because it then becomes
+    // the master even if it is fenced.
     let keeps_elections = cluster.mode == ClusterMode::DLedger || cluster.failover.is_wanted();
     let candidate_count = if cluster.elects_master(group) && keeps_elections {
         broker.replicas_per_group
@@ -116,8 +116,8 @@ impl SafetyGate<'_> {
         self.needed_replacement_group(group, GroupSendState::Pending)
     }
 
-    /// Returns a group in `state` that is needed to replace the queues of `group`. Groups that are
-    /// in the spec are preferred.
+    /// Returns another group that is in `state`, and that must accept messages before `group` may
+    /// stop accepting them. Groups that are in the spec are preferred.
     ///
     /// Returns `None` if no other group is in that state, or if writable groups already serve all
     /// topics of `group`.
@@ -292,8 +292,8 @@ impl SafetyGate<'_> {
             && failover::successor(self.cluster, self.observed, group).is_some()
     }
 
-    /// Checks that `group` can be closed, that is, stop accepting messages permanently before its
-    /// removal.
+    /// Checks that `group` can be closed. A closed group stops accepting messages permanently,
+    /// before it is removed.
     ///
     /// Every topic must keep a writable queue, and the clients of every listener must be able to
     /// reach such a queue. The group's master must also be registered with a name server.
@@ -320,6 +320,7 @@ impl SafetyGate<'_> {
             return Ok(());
         }
 
+        // Refuse if every remaining group is fenced, because waiting would not help.
         if !remaining_groups
             .iter()
             .any(|other| may_accept_messages(self.cluster, *other))

@@ -25,7 +25,7 @@ fn claim_deletion_message(pod: &str) -> String {
 /// Checks that the brokers with these ordinals have caught up with their master. The reason in the
 /// error is worded as a condition to wait for, such as "POD has caught up". See
 /// [`SafetyGate::check_can_spare_slave`].
-fn have_caught_up(group: &ObservedBrokerGroup, ordinals: &[i32]) -> Result<(), StepBlocker> {
+fn check_have_caught_up(group: &ObservedBrokerGroup, ordinals: &[i32]) -> Result<(), StepBlocker> {
     match group.first_lagging_pod(ordinals) {
         Some(lagging_pod) => {
             StepRisk::LastCopy.block_for_now(format!("{lagging_pod} has caught up"))
@@ -42,9 +42,10 @@ impl SafetyGate<'_> {
     /// two conditions: no slave has messages that the master lacks, and the master knows all
     /// consumer groups that read its topics.
     ///
-    /// A failed check returns the `StepRisk` that blocks the step. `LastCopy` is the risk of losing
-    /// the only copy of a message.
+    /// If only unread or recent messages are in the way, the error has the risk
+    /// [`StepRisk::UnreadMessages`]. All other errors have the risk [`StepRisk::LastCopy`].
     pub(super) fn check_is_drained(&self, group: i32) -> Result<(), StepBlocker> {
+        // Every broker that responds must be read-only.
         let is_writable_member = |pod: &&ObservedPod| {
             let accepts_messages = pod.server.as_ref().is_some_and(|server| {
                 let permission = server.values.get(PERMISSION);
@@ -59,6 +60,7 @@ impl SafetyGate<'_> {
                 .block_for_now(format!("{} still takes messages", writable_pod.name));
         }
 
+        // Check the two conditions on which the master's count of unread messages can be trusted.
         if let Some(slave) = self.diverged_slave(group) {
             return StepRisk::LastCopy.block_for_now(format!(
                 "{slave} is not in sync, and may have messages that its master lacks"
@@ -73,6 +75,8 @@ impl SafetyGate<'_> {
             ));
         }
 
+        // The master must report that all messages are consumed, and that none has arrived
+        // recently.
         match remaining_backlog(self.cluster, self.observed, group) {
             None => StepRisk::LastCopy.block_for_now(format!(
                 "the master of {} does not report its unread messages",
@@ -142,7 +146,7 @@ impl SafetyGate<'_> {
         };
 
         let staying_ordinals = Vec::from_iter(0..self.cluster.broker.replicas_per_group);
-        have_caught_up(group, &staying_ordinals)?;
+        check_have_caught_up(group, &staying_ordinals)?;
 
         let master_ordinal = group.master.as_deref().and_then(names::ordinal_of);
         if master_ordinal.is_some_and(|ordinal| !staying_ordinals.contains(&ordinal)) {
@@ -210,7 +214,7 @@ impl SafetyGate<'_> {
             // Some slaves remain. It is enough that these have every message.
             Vec::from_iter(1..desired_size)
         };
-        have_caught_up(group, &slaves_to_check)
+        check_have_caught_up(group, &slaves_to_check)
     }
 
     /// Checks that a broker may get the fixed role of a slave while failover is being turned off.
@@ -286,9 +290,9 @@ impl SafetyGate<'_> {
             })
     }
 
-    /// Checks that no pod of the StatefulSet `set` still uses a terminating volume claim. While one
-    /// pod does, the other pods of the StatefulSet may not stop either. Once the claim is gone,
-    /// those pods hold the only copies of the data.
+    /// Checks that no pod of the StatefulSet `set` still uses a terminating volume claim. While
+    /// such a claim exists, no pod of the StatefulSet may stop, because the other pods will hold
+    /// the only copies of the data once the claim is gone.
     pub(super) fn check_no_claim_is_being_deleted(&self, set: &str) -> Result<(), StepBlocker> {
         let mut pods = self.observed.claims.keys();
         pods.find(|pod| {
@@ -316,13 +320,16 @@ impl SafetyGate<'_> {
         desired: &DesiredPod,
         pod: &ObservedPod,
     ) -> Result<(), StepBlocker> {
+        // During a migration, the old master has every message of a partial copy of its log.
         if self
             .observed
             .is_partial_copy_of_source(self.cluster, &pod.name)
         {
             return Ok(());
         }
-        self.check_other_copies(desired, pod, false)?;
+
+        let can_hand_over_master_role = false;
+        self.check_other_copies(desired, pod, can_hand_over_master_role)?;
         self.check_keeps_quorum(desired, pod)
     }
 
@@ -330,8 +337,8 @@ impl SafetyGate<'_> {
     /// pod's pool.
     ///
     /// As in [`Self::check_can_spare_volume`], the pod's group must lose no message, and must keep
-    /// its quorum. Unlike there, the pod may be the master, if it can first hand its role over to
-    /// another broker.
+    /// its quorum. This check differs in that the pod may be the master, if it can first hand its
+    /// role over to another broker.
     pub(super) fn check_can_replace_volume(
         &self,
         desired: &DesiredPod,
@@ -367,9 +374,10 @@ impl SafetyGate<'_> {
         self.check_keeps_quorum(desired, pod)
     }
 
-    /// Checks that the messages on the volume of `pod` have other copies: all other brokers of its
-    /// group must be healthy and have every message, on volumes that are not being deleted. An
-    /// unhealthy pod outside the group can also fail the check; see [`Self::check_pod_outside_group`].
+    /// Checks that the messages on the volume of `pod` have other copies. Every other broker of its
+    /// group must be healthy, have every message, and have a volume that is not being deleted. An
+    /// unhealthy pod outside the group can also fail the check; see
+    /// [`Self::check_pod_outside_group`].
     ///
     /// `can_hand_over_master_role` says whether another broker takes over the master role before
     /// the volume is deleted. Only then may `pod` be the master.
@@ -401,7 +409,7 @@ impl SafetyGate<'_> {
                 continue;
             }
             if other.component == ClusterComponent::Broker && other.group == desired.group {
-                self.has_full_copy(&other, group)?;
+                self.check_has_full_copy(&other, group)?;
             } else {
                 self.check_pod_outside_group(&other, pod)?;
             }
@@ -439,7 +447,7 @@ impl SafetyGate<'_> {
     }
 
     /// Checks that a broker is healthy and has caught up, and that its claim is not being deleted.
-    fn has_full_copy(
+    fn check_has_full_copy(
         &self,
         broker: &DesiredPod,
         group: &ObservedBrokerGroup,

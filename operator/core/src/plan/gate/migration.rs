@@ -1,5 +1,6 @@
-//! The gate's rules for a migration. An old master is closed only while its successor has almost
-//! caught up. The old master is replaced only when no message can be lost.
+//! The gate's rules for a migration. An old master stops accepting messages only once the broker
+//! that will replace it has almost caught up. The old master is replaced only when no message can
+//! be lost.
 
 use super::{SafetyGate, StepBlocker, StepRisk};
 use crate::names;

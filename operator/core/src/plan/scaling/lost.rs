@@ -1,7 +1,7 @@
 //! Decides when an entry of `lostBrokerGroups` allows removing a group with unread messages.
 //!
-//! An entry applies to a single outage of one group. While the entry is in the spec, it becomes
-//! stale as soon as the group is created or has a working master. A group is removed only if two
+//! An entry applies to a single outage of one group. The entry becomes stale if the group is
+//! created, or has a working master, while the entry is in the spec. A group is removed only if two
 //! conditions hold: its entry is not stale, and its master has been absent for longer than a
 //! restart takes. The group's record stores whether the entry is stale, and since when the master
 //! has been absent.
@@ -127,7 +127,8 @@ pub(in crate::plan) fn record(
     }
 }
 
-/// What the user can do about a group without a master.
+/// Returns advice for the user about a group without a master, or `None` if the user has already
+/// declared the group lost.
 pub(in crate::plan) fn remedy(entry: LostBrokerGroupEntry, name: &str) -> Option<String> {
     const FIELD: &str = "spec.broker.scaleIn.lostBrokerGroups";
     let action = match entry {
