@@ -54,6 +54,7 @@ pub use clock::{Clock, SystemClock};
 pub use commit_log::corruption::{CorruptedRange, CorruptionListener, CorruptionReport};
 pub use commit_log::frame::{FRAME_HEADER, RaftEntryId, RaftFrameAppendHook, RaftFrameHeader};
 pub use commit_log::lmq::{LIGHT_QUEUE_PREFIX, STATE_TOPIC, is_light_queue, light_queues};
+pub use commit_log::quarantine::create_log_copy;
 pub use commit_log::verify::{CorruptedRecords, ReadAt, verify_log};
 pub use config::{FlushDiskType, RaftLogOpenState, StoreConfig};
 pub use consume_queue::light::LightQueueOffsetSummary;

@@ -1,12 +1,13 @@
 //! Keeps a copy of log bytes before the store overwrites or removes them, so that an administrator
 //! can still examine them. The copies are the files `quarantine/SEQUENCE-POSITION` in the store.
 
+use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use crate::commit_log::segment::CommitLogSegments;
-use crate::fs::disk::{create_empty, write_all_at};
+use crate::fs::disk::{Disk, create_empty, write_all_at};
 use crate::fs::private_dir::ensure_private_dir;
 
 const DIRECTORY: &str = "quarantine";
@@ -27,7 +28,11 @@ pub(crate) fn keep(log: &CommitLogSegments, root: &Path, range: Range<u64>) {
         if bytes.is_empty() {
             return Ok(());
         }
-        let path = write(log, &root.join(DIRECTORY), position, &bytes)?;
+
+        let disk = &*log.disk;
+        let (file, path) = create_log_copy(disk, &root.join(DIRECTORY), MAX_COPIES, position)?;
+        write_all_at(disk, &file, &bytes, 0)?;
+        disk.sync_data(&file)?;
         tracing::warn!(path = %path.display(), position, "saved bytes that are removed from the commit log");
         Ok(())
     });
@@ -58,13 +63,18 @@ fn read(log: &CommitLogSegments, range: Range<u64>) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-fn write(
-    log: &CommitLogSegments,
+/// Creates an empty file in `directory` for a copy of the log bytes at `position`, and returns it
+/// with its path. Deletes the oldest copies, so that at most `max_copies` remain with the new one.
+///
+/// # Errors
+///
+/// If the directory cannot be created, listed or changed.
+pub fn create_log_copy(
+    disk: &dyn Disk,
     directory: &Path,
+    max_copies: usize,
     position: u64,
-    bytes: &[u8],
-) -> io::Result<PathBuf> {
-    let disk = &*log.disk;
+) -> io::Result<(File, PathBuf)> {
     ensure_private_dir(directory)?;
 
     let mut older_copies = Vec::new();
@@ -76,7 +86,7 @@ fn write(
         }
     }
     older_copies.sort();
-    for (_, path) in older_copies.iter().rev().skip(MAX_COPIES - 1) {
+    for (_, path) in older_copies.iter().rev().skip(max_copies - 1) {
         disk.remove_file(path)?;
     }
 
@@ -84,8 +94,5 @@ fn write(
         .last()
         .map_or(0, |(newest, _)| newest.saturating_add(1));
     let path = directory.join(format!("{sequence:06}-{position:020}"));
-    let file = create_empty(disk, &path)?;
-    write_all_at(disk, &file, bytes, 0)?;
-    disk.sync_data(&file)?;
-    Ok(path)
+    Ok((create_empty(disk, &path)?, path))
 }

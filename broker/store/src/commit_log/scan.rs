@@ -6,6 +6,7 @@ use crate::commit_log::frame::{FRAME_HEADER, RaftFrameHeader, begins_frame, fram
 use crate::commit_log::record;
 use crate::commit_log::record::{END_FILE_MIN_BLANK, HeaderCheck, PeekResult, StoredRecord};
 use crate::commit_log::segment::CommitLogSegments;
+use crate::commit_log::verify::{LogVerifier, MAX_ITEM_BYTES, ReadAt};
 use crate::error::StoreError;
 
 /// How many bytes the scan reads at a time. The buffer grows if a record is longer than this.
@@ -127,40 +128,29 @@ fn next_after_corruption(
     position: u64,
 ) -> Result<Option<u64>, StoreError> {
     let known_end = log.known_min_end();
-    let mut from = position + 1;
-    if from >= known_end {
-        return Ok(None);
-    }
+    let read_at: ReadAt<'_> = &|position, buffer| log.read(position, buffer);
+    let mut verifier = LogVerifier::new(read_at, log.segment_size(), log.last_end());
 
-    let mut buffer = vec![0; SCAN_BUFFER];
+    let mut from = position + 1;
     while from < known_end
         && let Some(segment) = log.at(from)
     {
-        let read_len = log
-            .read(from, &mut buffer)
+        // The record that contains `known_end` may be the corrupted one, so search past its end.
+        let search_end = segment.end().min(known_end + MAX_ITEM_BYTES);
+        let candidate = verifier
+            .find_item(from..search_end)
             .map_err(|e| StoreError::io("read", &segment.path, e))?;
 
-        // A record can start at any byte. Look for a plausible *head* (size and magic) first, and
-        // only then verify the whole record.
-        let head_len = END_FILE_MIN_BLANK;
-        let heads = buffer[..read_len].windows(head_len as usize);
-        for (i, head) in heads.enumerate() {
-            let candidate = from + i as u64;
-            if record::peek(head) != PeekResult::Invalid && is_valid_scan_start(log, candidate)? {
-                list_corruption(log, position..candidate);
-                log.corrupted_ranges.mark_skipped(position..candidate);
-                return Ok(Some(candidate));
+        match candidate {
+            Some(next) if is_valid_scan_start(log, next)? => {
+                list_corruption(log, position..next);
+                log.corrupted_ranges.mark_skipped(position..next);
+                return Ok(Some(next));
             }
+            // Padding counts only if the next file begins with a valid record.
+            Some(next) => from = next + 1,
+            None => from = search_end,
         }
-
-        // Within a segment, successive reads overlap, because a head may straddle the end of the
-        // buffer.
-        let read_end = from + read_len as u64;
-        from = if read_end < segment.end() {
-            read_end - (head_len - 1)
-        } else {
-            segment.end()
-        };
     }
     Ok(None)
 }

@@ -288,7 +288,7 @@ impl MessageStore {
 
         let mut corrections = Vec::new();
         for offset in first_offset..end_offset {
-            let stored = self.stored_unit(queue, offset)?;
+            let stored = self.queues.unit(queue, offset).map_err(io::Error::other)?;
             let correct = match (units_in_log.get(&offset), stored) {
                 (Some(unit), _) => *unit,
                 (None, Some(unit)) if self.may_be_correct(unit, before.is_none()) => unit,
@@ -307,12 +307,6 @@ impl MessageStore {
         Ok(())
     }
 
-    fn stored_unit(&self, queue: &ConsumeQueue, offset: i64) -> io::Result<Option<CqUnit>> {
-        let mut units = Vec::with_capacity(1);
-        self.queues.units(queue, offset, 1, &mut units)?;
-        Ok(units.pop())
-    }
-
     /// Returns the first of these units whose record is in the log, with its offset.
     fn first_correct_unit(
         &self,
@@ -320,7 +314,7 @@ impl MessageStore {
         offsets: impl Iterator<Item = i64>,
     ) -> io::Result<Option<(i64, CqUnit)>> {
         for offset in offsets {
-            if let Some(unit) = self.stored_unit(queue, offset)?
+            if let Some(unit) = self.queues.unit(queue, offset).map_err(io::Error::other)?
                 && self.is_correct_unit(queue, offset, unit)?
             {
                 return Ok(Some((offset, unit)));

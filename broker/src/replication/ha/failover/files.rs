@@ -288,32 +288,19 @@ fn spare_path(path: &Path) -> PathBuf {
 /// Saves the `range` of the log, which is about to be truncated. An asynchronous master may have
 /// acknowledged messages in this range, so an administrator may want to recover them.
 ///
-/// The copy is the file `truncated/EPOCH-POSITION` under `root`, named after `epoch` and the start
-/// of `range`. Returns the path of that file.
+/// The copy is a file in the directory `truncated` under `root`. Returns the path of that file.
 ///
 /// Only the first [`MAX_KEPT_BYTES`] of the range are copied, and only the newest [`MAX_KEPT_COPIES`]
 /// copies are kept.
 pub(super) fn keep_truncated(
     store: &MessageStore,
     root: &Path,
-    epoch: u64,
     range: Range<u64>,
 ) -> io::Result<PathBuf> {
     let disk = &**store.disk();
     let directory = root.join("truncated");
-    store::ensure_private_dir(&directory)?;
+    let (file, path) = store::create_log_copy(disk, &directory, MAX_KEPT_COPIES, range.start)?;
 
-    // Delete the oldest copies to make room for the new copy. The numbers in the file names are
-    // padded with zeros, so the names sort from oldest to newest.
-    let entries = disk.read_dir(&directory)?;
-    let mut older_copies = Vec::from_iter(entries.iter().map(fs::DirEntry::path));
-    older_copies.sort();
-    for path in older_copies.iter().rev().skip(MAX_KEPT_COPIES - 1) {
-        disk.remove_file(path)?;
-    }
-
-    let path = directory.join(format!("{epoch:010}-{:020}", range.start));
-    let file = store::create_empty(disk, &path)?;
     let mut bytes = Vec::new();
     let mut position = range.start;
     let end = range.end.min(range.start + MAX_KEPT_BYTES);

@@ -240,14 +240,13 @@ impl FailoverService {
 
     /// Keeps a copy of a part of the log that is about to be truncated, if the disk has room.
     pub(super) async fn save_copy_before_truncation(&self, range: Range<u64>) {
-        let epoch = self.member().last_report().seen_epoch;
         let broker = Arc::clone(&self.broker);
         let at = range.start;
         let bytes = range.end - range.start;
 
         let copy_task = spawn_blocking(move || {
             let root = &broker.node.settings.store_root;
-            retry_on_shortage(|| files::keep_truncated(&broker.store, root, epoch, range.clone()))
+            retry_on_shortage(|| files::keep_truncated(&broker.store, root, range.clone()))
         });
 
         let message = "cutting off the end of the log, which the new master does not have";
