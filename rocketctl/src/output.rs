@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use clap::ValueEnum;
+use protocol::wording::plural;
 use serde::Serialize;
 
 /// Like `println!`, for printing a command's results. If the reader has closed the output, as

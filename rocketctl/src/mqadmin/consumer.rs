@@ -900,7 +900,7 @@ async fn show_status(call: CommandContext) -> Result<()> {
             }
         };
 
-        let file = format!("{now_ms}/{}", member.client_id);
+        let file = format!("{now_ms}/{}", report_file_name(&member.client_id));
         std::fs::create_dir_all(now_ms.to_string())
             .and_then(|()| std::fs::write(&file, format_running_info(&info)))
             .with_context(|| format!("cannot write {file}"))?;
@@ -1084,4 +1084,21 @@ async fn monitor(call: CommandContext) -> Result<()> {
         Ok(())
     })
     .await
+}
+
+/// Returns the name of the file for a consumer's report. The consumer chooses its id, so the id must
+/// not be able to name another directory.
+fn report_file_name(client_id: &str) -> String {
+    client_id.replace('/', "_")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_client_id_names_a_file_in_the_report_directory() {
+        assert_eq!(report_file_name("10.0.0.1@17#2"), "10.0.0.1@17#2");
+        assert_eq!(report_file_name("shop/billing"), "shop_billing");
+    }
 }
