@@ -1268,9 +1268,8 @@ fn is_operator_label(key: &str) -> bool {
 
 /// Whether the operator reads or writes annotations of this name.
 fn is_operator_annotation(key: &str) -> bool {
-    key.split('/')
-        .next()
-        .is_some_and(|prefix| prefix.ends_with("rocketcluster.io"))
+    let prefix = key.split_once('/').map_or(key, |(prefix, _)| prefix);
+    prefix == "rocketcluster.io" || prefix.ends_with(".rocketcluster.io")
 }
 
 /// Rejects the environment variables from which servers read their configuration.

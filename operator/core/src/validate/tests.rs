@@ -404,6 +404,13 @@ fn invalid_config_values_are_rejected_before_they_reach_a_broker() {
 }
 
 #[test]
+fn only_the_operators_domain_and_its_subdomains_are_reserved() {
+    assert!(is_operator_annotation("rocketcluster.io/group"));
+    assert!(is_operator_annotation("config.rocketcluster.io/hash"));
+    assert!(!is_operator_annotation("myrocketcluster.io/team"));
+}
+
+#[test]
 fn all_problems_are_reported_at_once() {
     let invalid = validate(
         &cluster(json!({
