@@ -887,6 +887,7 @@ impl ExpiredPopReviver<'_> {
         let mut messages = Vec::with_capacity(expired.len() + 1);
         let mut encoder = PopLeaseRecordEncoder::default();
         let mut pending_releases = Vec::with_capacity(expired.len());
+        let mut used_targets = Vec::with_capacity(expired.len());
         for (index, &((queue, batch, offset), _)) in expired.iter().enumerate() {
             let leases = lease_queues.queues.get(&queue);
             let Some(release) = leases.and_then(|leases| leases.prepare_release(batch, offset))
@@ -897,6 +898,7 @@ impl ExpiredPopReviver<'_> {
             messages.push(targets[index].copy_of(&records[index]));
             encoder.push(group, topic, queue, &release);
             pending_releases.push((queue, offset, release));
+            used_targets.push(&targets[index]);
         }
         if messages.is_empty() {
             return Ok(());
@@ -943,7 +945,7 @@ impl ExpiredPopReviver<'_> {
         broker.store.request_flush();
 
         let stats = &broker.node.stats;
-        for target in &targets {
+        for target in used_targets {
             let message_count = 1;
             let byte_count = 0;
             stats.put(target.topic.stats(stats), message_count, byte_count);
