@@ -698,10 +698,7 @@ pub(crate) async fn lock_batch_mq(
 
     // The *state log* writes new locks to the log. If any granted lock may not be durable yet,
     // write the pending changes, and respond only when they are durable.
-    //
-    // In that case, `unconfirmed_grants` returns the total number of grants so far, including the
-    // confirmed ones. After the wait, all of these grants are known to be durable.
-    if let Some(total_grant_count) = broker.clients.locks.unconfirmed_grants() {
+    if let Some(total_grant_count) = broker.clients.locks.grant_count_to_confirm() {
         run_blocking(&broker, &principal, move |broker| {
             broker
                 .state_log

@@ -299,7 +299,7 @@ impl RebalanceLockManager {
     ///
     /// Call this even for a request that only renews locks. The client's first request for a lock
     /// may have failed after the lock was granted, and that grant may still not be durable.
-    pub fn unconfirmed_grants(&self) -> Option<u64> {
+    pub fn grant_count_to_confirm(&self) -> Option<u64> {
         let grants = self.grant_count.load(Ordering::Acquire);
         (self.durable_grant_count.load(Ordering::Acquire) < grants).then_some(grants)
     }
@@ -500,16 +500,16 @@ mod tests {
     fn a_new_master_restores_logged_locks_and_renews_them() {
         let (master, next) = <(RebalanceLockManager, RebalanceLockManager)>::default();
         master.try_lock_batch(None, "G", &[queue(0)], "c1", ms(0));
-        assert_eq!(master.unconfirmed_grants(), None, "fixed roles");
+        assert_eq!(master.grant_count_to_confirm(), None, "fixed roles");
         master.begin_logging(ms(0));
         next.apply(master.rows(), true, ms(0));
         master.try_lock_batch(None, "G", &[queue(1), queue(2), queue(3)], "c1", ms(0));
-        master.confirm_grants(master.unconfirmed_grants().unwrap());
+        master.confirm_grants(master.grant_count_to_confirm().unwrap());
         next.apply(master.take_unlogged(), false, ms(0));
         for renewed_ms in [20_000, 40_000, 60_000] {
             master.try_lock_batch(None, "G", &[queue(0), queue(1)], "c1", ms(renewed_ms));
         }
-        assert!(!master.has_unlogged() && master.unconfirmed_grants().is_none());
+        assert!(!master.has_unlogged() && master.grant_count_to_confirm().is_none());
         master.unlock_batch("G", &[queue(2)], "c1");
         master.remove_expired(ms(100_000));
         next.apply(master.take_unlogged(), false, ms(100_000));
@@ -553,7 +553,7 @@ mod tests {
         let waits = [0, 20, 40, 71].map(|second| {
             locks.try_lock_batch(None, "G", [&queue], "c", Duration::from_secs(second));
             locks
-                .unconfirmed_grants()
+                .grant_count_to_confirm()
                 .map(|grants| locks.confirm_grants(grants))
                 .is_some()
         });

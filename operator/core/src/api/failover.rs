@@ -9,15 +9,15 @@ use serde::{Deserialize, Serialize};
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
 pub struct FailoverSpec {
-    /// What a master does in mode 2m-2s-sync while none of its slaves is in sync. With Required
-    /// (the default), the master rejects messages, so a group of two brokers accepts no messages
-    /// until its second broker is back. With Preferred, the master acknowledges messages that only
-    /// it has stored. A change takes effect without a restart.
+    /// Sets what a master does in mode 2m-2s-sync while none of its slaves is in sync. With
+    /// Required (the default), the master rejects messages, so a group of two brokers accepts no
+    /// messages until its second broker is back. With Preferred, the master acknowledges messages
+    /// that only it has stored. A change takes effect without a restart.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_durability: Option<DataDurability>,
 }
 
-/// What a master does while no slave is in sync. The term comes from CloudNativePG.
+/// The behavior of a master while no slave is in sync. The term comes from CloudNativePG.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DataDurability {
     #[default]

@@ -57,7 +57,7 @@ pub struct MigrationStatus {
     pub name: String,
     /// The current step of the group's migration.
     pub step: MigrationStep,
-    /// What the step is waiting for.
+    /// Describes what the step is waiting for.
     pub message: String,
 }
 

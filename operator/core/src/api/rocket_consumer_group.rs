@@ -90,9 +90,9 @@ pub struct LiteConsumerSpec {
     /// messageType Lite.
     #[schemars(length(min = 1, max = 127), regex(pattern = r"^[%|a-zA-Z0-9_-]+$"))]
     pub topic: String,
-    /// What happens if several clients subscribe to the same lite topic. With Shared, each message
-    /// goes to one of the clients. With Exclusive, the newest subscriber receives all messages, and
-    /// the others lose their subscription. Default: Shared.
+    /// Sets what happens if several clients subscribe to the same lite topic. With Shared, each
+    /// message goes to one of the clients. With Exclusive, the newest subscriber receives all
+    /// messages, and the others lose their subscription. Default: Shared.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub model: Option<LiteSubscriptionModel>,
     /// If true, clients receive the messages of all lite topics of the parent without subscribing
@@ -113,7 +113,7 @@ pub struct LiteConsumerSpec {
     pub reset_on_unsubscribe: bool,
 }
 
-/// What happens if several clients of a group subscribe to one lite topic.
+/// The way in which several clients of a group share one lite topic.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LiteSubscriptionModel {
     /// Each message goes to one of the subscribers.

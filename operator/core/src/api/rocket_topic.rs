@@ -84,7 +84,7 @@ pub struct RocketTopicSpec {
     /// topics never expire. Default: 0s for a new topic.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lite_topic_expiration: Option<DurationSpec>,
-    /// What happens to old messages. With Delete, they are deleted when they expire. With
+    /// The policy for old messages. With Delete, they are deleted when they expire. With
     /// Compaction, the newest message of each key is kept. The policy cannot be changed. Default:
     /// Delete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -99,7 +99,7 @@ pub struct RocketTopicSpec {
     pub when_deleted: VolumeRetentionPolicy,
 }
 
-/// What clients may do with a topic.
+/// The operations that clients may perform on a topic.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TopicPermission {
     ReadWrite,
@@ -128,7 +128,7 @@ pub enum OrderPlacement {
     Broker,
 }
 
-/// What happens to old messages.
+/// The policy for old messages.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CleanupPolicy {
     /// Messages are deleted when they expire.

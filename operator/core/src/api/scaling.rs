@@ -44,7 +44,7 @@ pub struct ScaleInStatus {
     /// The number is rounded up to two significant digits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub messages: Option<i64>,
-    /// What the step is waiting for.
+    /// Describes what the step is waiting for.
     pub message: String,
     /// The time of the last progress, which is when the step started or when `messages` last
     /// decreased.

@@ -36,9 +36,9 @@ pub struct RocketClusterStatus {
     /// The version of the operator that wrote this status.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub operator_version: Option<String>,
-    /// The oldest operator version whose pod settings and default images the cluster still uses.
-    /// While it differs from operatorVersion, the UpdatePending condition explains what the update
-    /// is waiting for.
+    /// The operator version whose pod settings and default images the cluster uses. During an
+    /// update, this is an older version that is still in use. While it differs from
+    /// operatorVersion, the UpdatePending condition explains what the update is waiting for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
     /// A hash of the last spec that the operator applied completely. The hash does not include
@@ -77,8 +77,8 @@ pub struct RocketClusterStatus {
     /// The status of the console. It is present only if the spec enables the console.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub console: Option<ConsoleStatus>,
-    /// What the cluster is waiting for, and since when. The list holds at most 100 entries. If
-    /// there are more, entries for pods that are not running are kept first, and then the oldest
+    /// Lists what the cluster is waiting for, and since when. The list holds at most 100 entries.
+    /// If there are more, entries for pods that are not running are kept first, and then the oldest
     /// ones.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = MAX_STATUS_ROWS))]

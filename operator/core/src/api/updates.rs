@@ -9,12 +9,12 @@ use serde::{Deserialize, Serialize};
 
 use super::duration::{DurationRange, DurationSpec};
 
-/// When a cluster adopts the changes that come with a new operator version.
+/// Settings that control when a cluster adopts the changes of a new operator version.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct ClusterUpdatesSpec {
-    /// What starts an update. With Automatic (the default), the operator updates one cluster at a
-    /// time, ordered by namespace and name. With Manual, the cluster is updated only when you set
+    /// Sets how an update starts. With Automatic (the default), the operator updates one cluster at
+    /// a time, ordered by namespace and name. With Manual, the cluster is updated only when you set
     /// its annotation `rocketcluster.io/update-to` to the new version.
     #[serde(default)]
     pub policy: UpdatePolicy,
