@@ -613,7 +613,7 @@ impl HalfMessageTable {
     ///
     /// 1. Note the offset of the first unresolved half message.
     /// 2. Make that offset the *pending* offset, and store the current end of the log with it. The
-    ///   op messages of all earlier half messages lie before that end.
+    ///    op messages of all earlier half messages lie before that end.
     /// 3. Return the offset, once the log is durable up to the stored end.
     ///
     /// As a result, each half message below a returned offset has its op message in the log. That
