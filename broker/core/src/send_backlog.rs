@@ -114,8 +114,8 @@ pub struct SendBacklogs {
     pub in_flight: BacklogShares,
     /// The records that must be replicated before a new message can be acknowledged, including
     /// those of oneway sends and of transaction commits. In a dledger group, the limit is
-    /// [`MAX_UNCOMMITTED_BYTES`], or `maxInFlightBytes` if that is lower. On a master with slaves,
-    /// it is `haMaxGapNotInSync`.
+    /// [`MAX_UNCOMMITTED_BYTES`], or `maxInFlightBytes` if that is lower. A master with slaves
+    /// has no limit.
     pub unreplicated: BacklogShares,
 }
 

@@ -106,9 +106,10 @@ fn replication_backlog(broker: &BrokerState, config: &BrokerConfig) -> (BacklogS
         end
     };
 
+    // A master with slaves rejects nothing because of this backlog, so users are only paced.
     let backlog = BacklogSize {
         bytes: end.saturating_sub(replicated_end) as usize,
-        limit: usize::try_from(config.ha_max_gap_not_in_sync).unwrap_or(0),
+        limit: usize::MAX,
     };
     (backlog, SendAckLevel::Replicated)
 }
