@@ -19,7 +19,7 @@ use crate::commit_log::frame::{
 use crate::commit_log::record;
 use crate::commit_log::record::STORE_TIMESTAMP_HEAD;
 use crate::commit_log::segment::{CommitLogSegments, common_size, file_name, numbered_files};
-use crate::commit_log::verify::{CorruptedRecords, ReadAt, verify_log};
+use crate::commit_log::verify::{CorruptedRecords, LogVerifier, ReadAt, verify_log};
 use crate::error::StoreError;
 use crate::fs::disk::{RealDisk, read_full_at, write_all_at};
 use crate::recovery::checkpoint::{CheckpointReadResult, CrashRecoveryCheckpoint};
@@ -53,6 +53,13 @@ pub struct DurableCommitLogRange {
     /// in the log. It ends where the log is synced to disk and, in a dledger group, committed.
     /// Nothing in this range can later be replaced by other messages.
     pub range: Range<u64>,
+}
+
+/// Log positions that the broker has saved in its store.
+struct SavedLogEnds {
+    synced: u64,
+    /// Only meaningful in a dledger group.
+    committed: u64,
 }
 
 impl ReadOnlyCommitLog {
@@ -190,7 +197,8 @@ impl ReadOnlyCommitLog {
     /// The log must not be in use by a broker.
     ///
     /// The check ends where the log is known to be on disk. Apache's broker does not save that
-    /// position, so the check of its log ends at the [last record](Self::last_record).
+    /// position, and a restored store does not have it yet. The check then ends at the last
+    /// complete record.
     ///
     /// # Errors
     ///
@@ -200,14 +208,6 @@ impl ReadOnlyCommitLog {
         let Some(&start) = bases.first() else {
             return Ok(Default::default());
         };
-        let end = match self.read_durable_end()? {
-            Some(end) => end,
-            None if self.is_dledger => self.durable_end()?,
-            None => self
-                .last_record()?
-                .map_or(start, |(position, bytes)| position + bytes.len() as u64),
-        };
-
         let read_at: ReadAt<'_> = &|position, buffer| {
             let file_offset = position % segment_size;
             match File::open(self.dir.join(file_name(position - file_offset))) {
@@ -215,9 +215,14 @@ impl ReadOnlyCommitLog {
                 file => read_full_at(&file?, buffer, file_offset),
             }
         };
+        let read_error = |e| StoreError::io("read", &self.dir, e);
+
+        let end = match self.read_saved_ends()? {
+            Some(ends) => ends.synced,
+            None => search_log_end(read_at, segment_size, &bases).map_err(read_error)?,
+        };
         let range = start..end.max(start);
-        let corrupted = verify_log(read_at, segment_size, range.clone())
-            .map_err(|e| StoreError::io("read", &self.dir, e))?;
+        let corrupted = verify_log(read_at, segment_size, range.clone()).map_err(read_error)?;
         Ok((range, corrupted))
     }
 
@@ -229,8 +234,10 @@ impl ReadOnlyCommitLog {
         // Retry, because a running broker may be in the middle of writing the files that give the
         // position.
         for _ in 0..READ_ATTEMPTS {
-            if let Some(end) = self.read_durable_end()? {
-                return Ok(end);
+            match self.read_saved_ends()? {
+                Some(ends) if self.is_dledger => return Ok(ends.synced.min(ends.committed)),
+                Some(ends) => return Ok(ends.synced),
+                None => {}
             }
             runtime::thread::sleep(READ_RETRY_DELAY);
         }
@@ -242,35 +249,31 @@ impl ReadOnlyCommitLog {
         )))
     }
 
-    /// Reads the [durable end](Self::durable_end) of the log once. Returns `None` if the files give
-    /// no usable position.
+    /// Reads how far the log is synced and committed. Returns `None` if the files give no usable
+    /// position.
     ///
     /// The saved flush state says how much of the log is on disk. If the flush state is missing,
     /// the checkpoint (the file `offsets`) is used instead, which gives a lower bound for that
     /// position.
-    fn read_durable_end(&self) -> Result<Option<u64>, StoreError> {
+    fn read_saved_ends(&self) -> Result<Option<SavedLogEnds>, StoreError> {
         let flushed_offset =
             SavedCommitLogFlushState::read(&self.root)?.map(|state| state.flushed_offset);
 
         // Only committed entries are dispatched to the queues. Without a checkpoint, no entry is
         // known to be committed.
-        let (synced_end, committed_end) =
-            match (CrashRecoveryCheckpoint::read(&self.root)?, flushed_offset) {
-                (CheckpointReadResult::Valid(checkpoint), _) => (
-                    flushed_offset.unwrap_or(checkpoint.dispatch_synced_phy_offset),
-                    checkpoint.dispatched_phy_offset,
-                ),
-                (CheckpointReadResult::Unavailable, Some(flushed_offset)) => (flushed_offset, 0),
-                (CheckpointReadResult::Unavailable, None) | (CheckpointReadResult::Outdated, _) => {
-                    return Ok(None);
-                }
-            };
+        let (synced, committed) = match (CrashRecoveryCheckpoint::read(&self.root)?, flushed_offset)
+        {
+            (CheckpointReadResult::Valid(checkpoint), _) => (
+                flushed_offset.unwrap_or(checkpoint.dispatch_synced_phy_offset),
+                checkpoint.dispatched_phy_offset,
+            ),
+            (CheckpointReadResult::Unavailable, Some(flushed_offset)) => (flushed_offset, 0),
+            (CheckpointReadResult::Unavailable, None) | (CheckpointReadResult::Outdated, _) => {
+                return Ok(None);
+            }
+        };
 
-        Ok(Some(if self.is_dledger {
-            synced_end.min(committed_end)
-        } else {
-            synced_end
-        }))
+        Ok(Some(SavedLogEnds { synced, committed }))
     }
 
     /// Whether a broker in another process, ours or Apache's, has locked the store. Do not call
@@ -383,6 +386,19 @@ impl ReadOnlyCommitLog {
         }
         Ok(Some(bytes))
     }
+}
+
+/// Finds the end of the last complete record in the files that begin at `bases`. Returns 0 if there
+/// is none.
+fn search_log_end(read_at: ReadAt<'_>, segment_size: u64, bases: &[u64]) -> io::Result<u64> {
+    // The last files may have been created in advance, and be empty.
+    for &base in bases.iter().rev() {
+        let end = LogVerifier::new(read_at, segment_size, base + segment_size).search_end(base)?;
+        if end > base {
+            return Ok(end);
+        }
+    }
+    Ok(0)
 }
 
 /// The bytes of a record up to and including its physical offset.

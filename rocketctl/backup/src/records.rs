@@ -75,7 +75,7 @@ pub(crate) fn find_corrupted(
     corrupted
 }
 
-/// Whether `records` begins with the header of a Raft frame that is split between two parts.
+/// Whether `records` is only the header of a Raft frame that is split between two parts.
 ///
 /// A restore rewrites these headers. If one of the two parts was saved before a restore and the
 /// other one after it, the header does not match its checksum. The next restore corrects that.
@@ -85,7 +85,7 @@ fn is_split_frame_header(manifest: &BackupManifest, records: &CorruptedRecords) 
     let mut part_starts = manifest.log.iter().map(|part| part.start_phy_offset);
 
     manifest.dledger
-        && records.first_message.is_none()
+        && records.range.end == inside_header.end
         && part_starts.any(|part_start| inside_header.contains(&part_start))
 }
 

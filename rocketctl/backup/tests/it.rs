@@ -468,6 +468,15 @@ async fn a_record_that_was_corrupted_before_its_backup_is_reported() {
         assert_eq!(summary.faults, [""; 0]);
         assert_eq!(summary.corrupted_records, corrupted);
 
+        // A restored store does not record where its log ends.
+        let restored = rig.dir.path().join("restored");
+        let member = log_dir.strip_prefix("dledger-");
+        restore(&rig.objects, &restored, None, member)
+            .await
+            .unwrap();
+        let restored_log = ReadOnlyCommitLog::open(&restored, None).unwrap();
+        assert_eq!(restored_log.verify().unwrap(), (0..end, corrupted));
+
         fs::remove_file(&path).unwrap();
         let (_, corrupted) = log.verify().unwrap();
         assert_eq!(corrupted.len(), 1, "{corrupted:?}");

@@ -37,14 +37,23 @@ impl StoreLocationArgs {
     }
 
     /// Returns the store's root directory (`storePathRootDir`) and, if one is configured, the
-    /// directory of its CommitLog (`storePathCommitLog`).
+    /// directory of its CommitLog.
     fn directories(&self) -> Result<(PathBuf, Option<PathBuf>)> {
         let Some(config) = &self.config else {
             return Ok((self.store.clone().unwrap_or_default(), None));
         };
         let properties = super::read_properties(config)?;
+        let is_dledger = properties
+            .get("enableDLegerCommitLog")
+            .is_some_and(|value| value.eq_ignore_ascii_case("true"));
+        let log_key = if is_dledger {
+            "storePathDLedgerCommitLog"
+        } else {
+            "storePathCommitLog"
+        };
+
         let commit_log = properties
-            .get("storePathCommitLog")
+            .get(log_key)
             .filter(|dir| !dir.is_empty())
             .map(PathBuf::from);
         Ok((super::store_root(&properties), commit_log))

@@ -72,7 +72,23 @@ pub fn verify_log(
     let mut corrupted = Vec::new();
     let mut position = range.start;
 
-    while position < range.end && corrupted.len() < MAX_REPORTED_RANGES {
+    // A frame with a wrong checksum. It is reported only if none of its records is. That can happen
+    // if the records were converted from Apache's broker, and so have no header checksum.
+    let mut corrupted_frame: Option<Range<u64>> = None;
+
+    while corrupted.len() < MAX_REPORTED_RANGES {
+        if let Some(range) = corrupted_frame.take_if(|frame| frame.end <= position) {
+            let first_message = None;
+            corrupted.push(CorruptedRecords {
+                range,
+                first_message,
+            });
+        }
+        if position >= range.end {
+            break;
+        }
+
+        corrupted_frame = corrupted_frame.or(verifier.corrupted_frame(position)?);
         if let Some(end) = verifier.item_end(position)? {
             position = end;
             continue;
@@ -83,6 +99,7 @@ pub fn verify_log(
         let is_cut_off = verifier.is_cut_off(position)?;
         let span = verifier.span_at(position)?;
 
+        corrupted_frame = None;
         position = span.range.end;
         if !is_cut_off || position < range.end {
             corrupted.push(CorruptedRecords {
@@ -223,19 +240,72 @@ impl<'a> LogVerifier<'a> {
         }))
     }
 
+    /// Returns the range of the Raft frame at `position` if the frame is complete and has an intact
+    /// header, but its body does not match the frame's checksum.
+    fn corrupted_frame(&mut self, position: u64) -> io::Result<Option<Range<u64>>> {
+        let limit = self.limit(position);
+        let head = self.bytes(position..position + FRAME_HEADER as u64)?;
+        let Some(frame) = RaftFrameHeader::parse(head)
+            .filter(|frame| frame.phy_offset == position && frame.end() <= limit)
+        else {
+            return Ok(None);
+        };
+
+        let range = position..frame.end();
+        let is_intact = frame.verify(self.bytes(range.clone())?);
+        Ok((!is_intact).then_some(range))
+    }
+
     /// Whether the item at `position` seems to extend beyond the end of the log.
     fn is_cut_off(&mut self, position: u64) -> io::Result<bool> {
-        let remaining_len = self.end - position;
-        let head = self.bytes(position..position + FRAME_HEADER as u64)?;
+        if self.end - position > MAX_ITEM_BYTES {
+            return Ok(false);
+        }
+        let rest_len = (self.end - position) as usize;
+        let rest = self.bytes(position..self.end)?;
 
-        let min_len = if begins_frame(head) {
-            RaftFrameHeader::parse(head).map_or(FRAME_HEADER, |frame| frame.frame_len as usize)
-        } else if let PeekResult::Record { size } = record::peek(head) {
-            size
+        Ok(if begins_frame(rest) {
+            let frame = RaftFrameHeader::parse(rest);
+            rest_len < frame.map_or(FRAME_HEADER, |frame| frame.frame_len as usize)
+        } else if let PeekResult::Record { size } = record::peek(rest) {
+            // If the record's other lengths end with the log, only its size is corrupted.
+            rest_len < size && !record::has_consistent_lengths(rest)
         } else {
-            PREFIX_BYTES
-        };
-        Ok(min_len as u64 > remaining_len)
+            rest_len < PREFIX_BYTES
+        })
+    }
+
+    /// Finds the end of the records in the file that begins at `start`, for a log that does not
+    /// record its end. Returns `start` if the file has no records.
+    ///
+    /// The search continues after invalid bytes, because they may be corrupted records. But Apache's
+    /// broker leaves the records in place when it truncates its log. Such a record is recognized by
+    /// its store time, which is earlier than that of the record before it.
+    pub(crate) fn search_end(&mut self, start: u64) -> io::Result<u64> {
+        let mut end = start;
+        let mut position = start;
+        let mut last_timestamp = i64::MIN;
+
+        while position < self.limit(start) {
+            // A record whose body is corrupted belongs to the log, even if it is the last one.
+            let record = self.unverified_record(position)?;
+            let record_end = record.map(|bytes| position + bytes.len() as u64);
+            let timestamp = record.and_then(record::store_timestamp);
+            let span = self.span_at(position)?;
+
+            let follows_gap = position > end;
+            if follows_gap && timestamp.is_some_and(|time| time < last_timestamp) {
+                break;
+            }
+            if span.is_intact {
+                last_timestamp = timestamp.unwrap_or(last_timestamp);
+                end = span.range.end;
+            } else if let Some(record_end) = record_end {
+                end = record_end;
+            }
+            position = span.range.end;
+        }
+        Ok(end)
     }
 
     /// Returns the span that starts at `position`, which must be before the end of the log. The
@@ -410,15 +480,61 @@ mod tests {
             assert_eq!(corrupted_ranges(&log, cut_end), [], "{cut_end}");
         }
 
-        let second_record = second_start..third_start;
-        for position in second_record.clone() {
-            for bit in 0..8 {
-                log[position as usize] ^= 1 << bit;
-                let found = corrupted_ranges(&log, end);
-                assert_eq!(found, std::slice::from_ref(&second_record), "{position}");
-                log[position as usize] ^= 1 << bit;
+        for record in [second_start..third_start, third_start..end] {
+            for position in record.clone() {
+                for bit in 0..8 {
+                    log[position as usize] ^= 1 << bit;
+                    let found = corrupted_ranges(&log, end);
+                    assert_eq!(found, std::slice::from_ref(&record), "{position}");
+                    log[position as usize] ^= 1 << bit;
+                }
             }
         }
+    }
+
+    #[test]
+    fn the_checksum_of_a_frame_covers_a_record_without_a_header_checksum() {
+        let mut body = encode(FRAME_HEADER as u64, b"converted");
+        record::clear_header_checksum(&mut body);
+        let frame = RaftFrameHeader {
+            index: 1,
+            term: 1,
+            phy_offset: 0,
+            frame_len: (FRAME_HEADER + body.len()) as u32,
+            kind: RaftFrameHeader::RECORDS,
+            crc: crc32fast::hash(&body),
+        };
+        let mut log = [&frame.header()[..], &body].concat();
+        let whole_log = 0..frame.end();
+        assert_eq!(corrupted_ranges(&log, whole_log.end), []);
+
+        log[FRAME_HEADER + record::QUEUE_OFFSET_AT] ^= 1;
+        assert_eq!(corrupted_ranges(&log, whole_log.end), [whole_log]);
+    }
+
+    #[test]
+    fn the_search_for_the_end_passes_corrupted_records_but_not_an_incomplete_one() {
+        let mut log = Vec::new();
+        let mut starts = Vec::new();
+        for _ in 0..4 {
+            starts.push(log.len());
+            log.extend(encode(log.len() as u64, &[7; 50]));
+        }
+        let records_end = log.len();
+        log.resize(4096, 0);
+
+        let end_after = |change: &dyn Fn(&mut [u8])| {
+            let mut log = log.clone();
+            change(&mut log);
+            let read_at: ReadAt<'_> = &|position, buffer| Ok(read_slice(&log, 0, position, buffer));
+            LogVerifier::new(read_at, 4096, 4096).search_end(0).unwrap() as usize
+        };
+        let last_body = starts[3] + record::MIN_HEAD;
+        assert_eq!(end_after(&|_| ()), records_end);
+        assert_eq!(end_after(&|log| log[..starts[2]].fill(0)), records_end);
+        assert_eq!(end_after(&|log| log[last_body] ^= 1), records_end);
+        assert_eq!(end_after(&|log| log[last_body + 10..].fill(0)), starts[3]);
+        assert_eq!(end_after(&|log| log.fill(0)), 0);
     }
 
     #[test]
