@@ -264,7 +264,7 @@ pub(crate) async fn a_lost_master_is_read_from_its_slave(space: TestNamespace) -
     let report = flow.end().await?;
     space.world.stats.add(
         "2m-2s-sync",
-        "a master's pod killed and kept away while its slave was read",
+        "a master's pod killed and kept down while consumers read from its slave",
         &report,
     );
     check_send_gap(GAP, &report)
@@ -401,7 +401,7 @@ pub(crate) async fn modes_change_in_place_while_messages_flow(space: TestNamespa
     let report = flow.end().await?;
     space.world.stats.add(
         "single → multi → async → sync → multi",
-        "the mode changed in place, slaves 0 → 1 → 2 → 1 → 0",
+        "mode changed in a running cluster, slave count 0 → 1 → 2 → 1 → 0",
         &report,
     );
     Ok(())
@@ -581,13 +581,13 @@ async fn lose_machine(
     check_send_gap(POWER_GAP, &report)?;
     world.stats.add(
         "dledger",
-        "power cut of the leader's node, no operator",
+        "power cut of the leader's node while the operator was down",
         &report,
     );
 
     let report = promoted.and(with_failover.end().await?);
     check_send_gap(POWER_GAP, &report)?;
-    let what = "power cut of the master's node, no operator";
+    let what = "power cut of the master's node while the operator was down";
     world.stats.add("2m-2s-sync, failover", what, &report);
     Ok(())
 }
@@ -674,14 +674,14 @@ pub(crate) async fn an_elected_group_changes_its_members(space: TestNamespace) -
     .await?;
 
     keeps_its_majority_when_drained(&space).await?;
-    rows.push(("a member's pod evicted and kept away", flow.phase().await?));
+    rows.push(("a member's pod evicted and kept down", flow.phase().await?));
 
     let group = wait_for_full_group(&space, 3).await?;
     let follower = with_role(&group, BrokerStatusRole::Slave).pop_first();
     lose_volume(&space, &follower.context("nobody follows")?).await?;
     let group = wait_for_full_group(&space, 3).await?;
     rows.push((
-        "a member's pod and volume lost, replaced by an empty one",
+        "a member's pod and volume lost, member restarted with an empty volume",
         flow.phase().await?,
     ));
 
@@ -701,7 +701,7 @@ pub(crate) async fn an_elected_group_changes_its_members(space: TestNamespace) -
 
     // Sends may be interrupted twice: by the election, and by the return of the pod. Report the
     // longer of the two gaps.
-    let what = "the leader's pod deleted with no time to stop";
+    let what = "the leader's pod deleted without a grace period";
     rows.push((what, elected.and(flow.end().await?)));
     for (what, report) in rows {
         check_send_gap(GAP, &report)?;

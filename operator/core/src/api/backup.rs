@@ -27,8 +27,8 @@ pub struct BackupSpec {
         regex(pattern = r"^s3://[a-zA-Z0-9._-]+(/[a-zA-Z0-9._-]+)*$")
     )]
     pub to: String,
-    /// The interval between backups, for example 30s or 5m. A new message can remain without a
-    /// backup for about this long.
+    /// The interval between backups, for example 30s or 5m. It can take about this long until a new
+    /// message is backed up.
     #[serde(default = "default_every")]
     pub every: DurationSpec,
     /// How long old backups are kept, for example 7d. Default: forever.
@@ -37,13 +37,13 @@ pub struct BackupSpec {
     /// A Secret with the settings for the object store. It can have the keys AWS_ACCESS_KEY_ID,
     /// AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL, which work like the environment
     /// variables. If the object store uses a private CA, add the key ca.crt. Changes to the Secret
-    /// take effect without a restart. Default: the role of the pods' service account is used.
+    /// take effect without a restart. Default: the pods use the role of their service account.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_ref: Option<SecretReference>,
-    /// If true, a broker group whose brokers are all empty is restored from the group's newest
-    /// backup. The group starts without data only if the object store confirms that there is no
-    /// backup. This lets you use the same manifest for the first installation and for disaster
-    /// recovery.
+    /// If true, a broker group is restored from its newest backup when none of its brokers has any
+    /// data. The group starts without data only if the object store confirms that there is no
+    /// backup. This field lets you use the same manifest for the first installation and for
+    /// disaster recovery.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub restore_when_empty: bool,
     /// Enables restore drills, which test the backups. In a drill, each sidecar restores its newest
@@ -91,11 +91,11 @@ pub struct RestoreDrillSpec {
 pub struct RestoreDrillStatus {
     /// Whether the latest drill of every broker succeeded.
     pub succeeded: bool,
-    /// The earliest time at which any broker's latest drill ended. In other words, every broker has
-    /// finished a drill at or after this time.
+    /// Every broker has finished a drill at or after this time. It is the oldest end time among the
+    /// brokers' latest drills.
     pub time: Time,
-    /// The duration of the slowest of the brokers' latest drills, from the first download to the
-    /// last check.
+    /// How long the latest drill took on the slowest broker, from the first download to the last
+    /// check.
     pub duration_seconds: i64,
     /// A description of the results of the drills.
     pub message: String,
@@ -108,8 +108,8 @@ pub struct RestoreDrillStatus {
 )]
 #[serde(rename_all = "camelCase")]
 pub struct RestoreSpec {
-    /// The location of the backups. Use the value of `broker.backup.to` of the cluster that was
-    /// backed up.
+    /// The location of the backups. Copy it from `broker.backup.to` in the cluster that was backed
+    /// up.
     #[schemars(
         length(max = 512),
         regex(pattern = r"^s3://[a-zA-Z0-9._-]+(/[a-zA-Z0-9._-]+)*$")
@@ -148,7 +148,7 @@ pub struct RestoreSpec {
     )]
     pub backup: Option<String>,
     /// A Secret with the settings for the object store. It has the same keys as the Secret in
-    /// `broker.backup.secretRef`. Default: the role of the pods' service account is used.
+    /// `broker.backup.secretRef`. Default: the pods use the role of their service account.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_ref: Option<SecretReference>,
 }

@@ -17,8 +17,8 @@ pub struct ClusterReference {
     /// The name of the RocketCluster.
     #[schemars(length(min = 1, max = 41))]
     pub name: String,
-    /// The namespace of the RocketCluster. To use a cluster in another namespace, that cluster must
-    /// list this resource's namespace in spec.tenants. Default: the namespace of this resource.
+    /// The namespace of the RocketCluster. A cluster in another namespace must list this resource's
+    /// namespace in `spec.tenants`. Default: the namespace of this resource.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(
         length(min = 1, max = 63),

@@ -28,8 +28,8 @@ pub struct ConsoleSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sign_in: Option<bool>,
     /// An authenticating proxy that signs people in, for example with OpenID Connect. The console
-    /// then acts as the broker user that has the same name as the signed-in person. Default: people
-    /// sign in at the console itself.
+    /// then acts as the broker user whose name matches that of the signed-in person. Default:
+    /// people sign in at the console itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proxy: Option<AuthProxySpec>,
     /// Creates an Ingress, so that browsers outside the Kubernetes cluster can reach the console.

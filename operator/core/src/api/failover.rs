@@ -12,7 +12,7 @@ pub struct FailoverSpec {
     /// Sets what a master does in mode 2m-2s-sync while none of its slaves is in sync. With
     /// Required (the default), the master rejects messages, so a group of two brokers accepts no
     /// messages until its second broker is back. With Preferred, the master acknowledges messages
-    /// that only it has stored. A change takes effect without a restart.
+    /// even though no slave has them. A change takes effect without a restart.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_durability: Option<DataDurability>,
 }

@@ -55,16 +55,17 @@ pub struct ListenerSpec {
     /// connect to the addresses of Services, or through your own proxy.
     pub r#type: ListenerType,
     /// The TLS mode of this listener. Set `tls: {}` to reject clients that do not use TLS. This
-    /// field requires security.tls, which provides the certificate. Default: the mode in
-    /// security.tls.mode.
+    /// field requires `security.tls`, which provides the certificate. Default: the mode in
+    /// `security.tls.mode`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(extend("x-kubernetes-map-type" = "atomic"))]
     pub tls: Option<ListenerTlsSpec>,
     /// The host name or IP address that is advertised to clients. Each broker needs a distinct
-    /// address, so brokers use this host only if it contains `{name}` or if you set firstPort.
-    /// Otherwise, only the name servers use it. In a host such as `{name}.mq.example.org`, `{name}`
-    /// becomes the pod name for a broker (demo-broker-0-0), and the StatefulSet name for the name
-    /// servers (demo-namesrv). Default: the address of the node, load balancer or Service.
+    /// address, so brokers use this host only if it contains `{name}` or if you set `firstPort`.
+    /// Otherwise, only the name servers use it. An example is `{name}.mq.example.org`. For a
+    /// broker, `{name}` is replaced by the pod name (demo-broker-0-0). For the name servers, it is
+    /// replaced by the StatefulSet name (demo-namesrv). Default: the address of the node, load
+    /// balancer or Service.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(
         length(min = 1, max = 190),
@@ -76,8 +77,8 @@ pub struct ListenerSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 65500))]
     pub first_port: Option<i32>,
-    /// The number of ports that are reserved for each broker group if firstPort is set. Each broker
-    /// needs three ports. Changing this value moves the brokers to different ports.
+    /// The number of ports that are reserved for each broker group if `firstPort` is set. Each
+    /// broker needs three ports. Changing this value moves the brokers to different ports.
     #[serde(default = "default_ports_per_group")]
     #[schemars(range(min = 3, max = 27))]
     pub ports_per_group: i32,

@@ -30,12 +30,12 @@ pub struct MetadataResourceStatus {
     /// The number of broker groups on which this resource exists and matches its spec.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ready_broker_groups: Option<i32>,
-    /// The policy that applies when this resource is deleted. A change to spec.whenDeleted has
+    /// The policy that applies when this resource is deleted. A change to `spec.whenDeleted` has
     /// taken effect once it appears here.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub when_deleted: Option<VolumeRetentionPolicy>,
-    /// The user's accounts on the brokers, as of the last time that the user was ready. A user has
-    /// two accounts during a password renewal.
+    /// The user's accounts on the brokers, as recorded when this RocketUser was last ready. A user
+    /// has two accounts during a password renewal.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials: Option<UserCredentialsStatus>,
     /// The Secret that contains everything an application needs to connect, in the format that

@@ -31,7 +31,7 @@ pub struct MigrationSpec {
     /// over one at a time: the operator makes the old master reject new messages, and promotes the
     /// new master once it has copied all messages. If you remove a name before the promotion, the
     /// old master accepts messages again. Add a name only after its group has been created in this
-    /// cluster; a name that is listed earlier has no effect.
+    /// cluster. A name that was already listed when the group was created has no effect.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 999), inner(length(min = 1, max = 127)))]
     pub take_over: Vec<String>,

@@ -25,9 +25,9 @@ pub struct NetworkPolicySpec {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]
     pub metrics_clients: Vec<NetworkPolicyPeer>,
-    /// Restricts the pods' outgoing connections to DNS and to the other pods of the cluster. Set
-    /// `egress: {}` to enable this restriction. You need this field in a namespace that denies
-    /// egress by default. Default: the policy does not cover egress.
+    /// Restricts outgoing connections, so that the pods can reach only DNS and the other pods of
+    /// the cluster. Set `egress: {}` to enable this restriction. You need this field in a namespace
+    /// that denies egress by default. Default: the policy does not cover egress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(extend("x-kubernetes-map-type" = "atomic"))]
     pub egress: Option<NetworkPolicyEgressSpec>,

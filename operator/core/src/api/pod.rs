@@ -42,8 +42,8 @@ pub enum ZoneSpread {
 #[serde(rename_all = "camelCase")]
 pub struct PodOverrides {
     /// Additional labels for the pods. The operator reserves all labels with the prefix
-    /// `rocketcluster.io/`, and the `app.kubernetes.io/` labels `name`, `instance`, `component` and
-    /// `managed-by`.
+    /// `rocketcluster.io/`. Under `app.kubernetes.io/`, it reserves `name`, `instance`, `component`
+    /// and `managed-by`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 64))]
     pub labels: BTreeMap<String, String>,
@@ -51,13 +51,14 @@ pub struct PodOverrides {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 64))]
     pub annotations: BTreeMap<String, String>,
-    /// Whether the brokers of one group, the name servers, or the console pods may share a node.
-    /// With Preferred (the default), they share a node only if there are not enough nodes. With
-    /// Required, they never share a node, and a pod stays pending until it can have its own node. A
-    /// change causes a rolling restart.
+    /// Whether related pods may share a node. Related pods are the brokers of one group, the name
+    /// servers, or the console pods. With Preferred (the default), they share a node only if there
+    /// are not enough nodes. With Required, they never share a node, and a pod stays pending until
+    /// it can have its own node. A change causes a rolling restart.
     #[serde(default)]
     pub anti_affinity: AntiAffinity,
-    /// The affinity of the pods. It replaces the rules that the operator derives from antiAffinity.
+    /// The affinity of the pods. It replaces the rules that the operator derives from
+    /// `antiAffinity`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub affinity: Option<Affinity>,
     /// The labels that a node must have to run the pods.
@@ -68,14 +69,14 @@ pub struct PodOverrides {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 64))]
     pub tolerations: Vec<Toleration>,
-    /// How the brokers of one group, the name servers, or the console pods are spread across zones.
-    /// With Preferred (the default), they are spread as far as the nodes have capacity. With
-    /// Required, they must be spread evenly across at least two zones, and a pod stays pending if
-    /// that is not possible. A change causes a rolling restart.
+    /// How related pods are spread across zones. Related pods are the brokers of one group, the
+    /// name servers, or the console pods. With Preferred (the default), they are spread as evenly
+    /// as node capacity allows. With Required, they must be spread evenly across at least two
+    /// zones, and a pod stays pending if that is not possible. A change causes a rolling restart.
     #[serde(default)]
     pub zone_spread: ZoneSpread,
     /// The topology spread constraints of the pods. They replace the constraint that the operator
-    /// derives from zoneSpread.
+    /// derives from `zoneSpread`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 16))]
     pub topology_spread_constraints: Option<Vec<TopologySpreadConstraint>>,
@@ -98,18 +99,19 @@ pub struct PodOverrides {
     #[schemars(length(max = 64))]
     pub env: Vec<EnvVar>,
     /// The ID that the processes use as both user ID and group ID. The volume also belongs to this
-    /// group. Default: the ID that was chosen when the operator was installed, which is normally
-    /// 10001 and is left unset for OpenShift.
+    /// group. Default: the ID that was chosen when the operator was installed (normally 10001, but
+    /// unset for OpenShift).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1))]
     pub user_id: Option<i64>,
     /// Additional containers in the pods, for example for log shipping or a service mesh. They can
-    /// mount the volumes listed in `volumes`, and the server's data volume under the name `data`.
+    /// mount the volumes listed in `volumes`, and also the server's data volume, which is named
+    /// `data`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 8))]
     pub sidecars: Vec<Container>,
     /// Containers that run before the server starts, and before a backup is restored. They can
-    /// mount the same volumes as sidecars.
+    /// mount the same volumes as the containers in `sidecars`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 8))]
     pub init_containers: Vec<Container>,
@@ -132,7 +134,7 @@ pub struct PodOverrides {
 )]
 #[serde(rename_all = "camelCase")]
 pub struct ExtraVolume {
-    /// The name of the volume, by which volumeMounts refers to it.
+    /// The name of the volume. Entries in `volumeMounts` refer to this name.
     #[schemars(length(min = 1, max = 63))]
     pub name: String,
     /// A ConfigMap as the source of the volume.

@@ -16,7 +16,7 @@ use super::pod::PodOverrides;
 pub const MAX_POOLS: usize = 16;
 
 /// A range of consecutively numbered broker groups, with settings that override those in
-/// spec.broker.
+/// `spec.broker`.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct BrokerPoolSpec {
@@ -32,18 +32,20 @@ pub struct BrokerPoolSpec {
     #[serde(default)]
     #[schemars(range(min = 0, max = 998))]
     pub first_group: i32,
-    /// The number of broker groups in the pool. At most one pool may omit this field. Its size then
-    /// comes from spec.broker.groups, which `kubectl scale` and autoscalers change.
+    /// The number of broker groups in the pool. At most one pool may omit this field. The size of
+    /// that pool then comes from `spec.broker.groups`, which `kubectl scale` and autoscalers
+    /// change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = 999))]
     pub groups: Option<i32>,
-    /// The volumes of the pool's brokers. Fields that you omit are taken from spec.broker.storage.
+    /// The volumes of the pool's brokers. Fields that you omit are taken from
+    /// `spec.broker.storage`.
     #[serde(default)]
     pub storage: PoolStorageSpec,
-    /// Resource requests and limits of the pool's brokers. They replace spec.broker.resources.
+    /// Resource requests and limits of the pool's brokers. They replace `spec.broker.resources`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resources: Option<ResourceRequirements>,
-    /// Where the pool's pods run. Each field replaces the same field of spec.broker.pod.
+    /// Where the pool's pods run. Each field replaces the same field of `spec.broker.pod`.
     #[serde(default)]
     pub pod: PoolPlacementSpec,
 }
@@ -57,7 +59,7 @@ impl BrokerPoolSpec {
     }
 }
 
-/// The volumes of a pool. Omitted fields are taken from spec.broker.storage.
+/// The volumes of a pool. Omitted fields are taken from `spec.broker.storage`.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct PoolStorageSpec {
@@ -69,15 +71,15 @@ pub struct PoolStorageSpec {
         regex(pattern = r"^[0-9]{1,15}(\.[0-9]{1,3})?(Ki|Mi|Gi|Ti|Pi|Ei|k|M|G|T|P|E)?$")
     )]
     pub size: Option<String>,
-    /// The storage class of the volumes. Brokers whose volumes have a different class get new
-    /// volumes, one broker at a time, and copy all data from their masters. Such a change requires
-    /// mode dledger or spec.broker.failover.
+    /// The storage class of the volumes. If you change the class, the brokers get new volumes, one
+    /// broker at a time, and copy all data from their masters. Such a change requires either mode
+    /// dledger or `spec.broker.failover`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 253))]
     pub storage_class_name: Option<String>,
 }
 
-/// Where the pods of a pool run. Each field replaces the same field of spec.broker.pod.
+/// Where the pods of a pool run. Each field replaces the same field of `spec.broker.pod`.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct PoolPlacementSpec {
@@ -85,8 +87,8 @@ pub struct PoolPlacementSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(extend("maxProperties" = 64))]
     pub node_selector: Option<BTreeMap<String, String>>,
-    /// The affinity of the pool's pods. It replaces spec.broker.pod.affinity, and also the rules
-    /// that the operator derives from antiAffinity.
+    /// The affinity of the pool's pods. It replaces `spec.broker.pod.affinity`, and also the rules
+    /// that the operator derives from `antiAffinity`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub affinity: Option<Affinity>,
     /// The tolerations of the pool's pods for node taints.

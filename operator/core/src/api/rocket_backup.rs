@@ -41,7 +41,7 @@ use super::status::MAX_CONDITIONS;
 #[serde(rename_all = "camelCase")]
 pub struct RocketBackupSpec {
     /// The RocketCluster to back up. It must be in the same namespace, and must have
-    /// spec.broker.backup set.
+    /// `spec.broker.backup` set.
     pub cluster_ref: LocalClusterReference,
     /// How long the backup is kept, for example 30d. After this time, the operator deletes this
     /// RocketBackup. Default: forever.
@@ -83,7 +83,7 @@ pub struct RocketBackupStatus {
     pub conditions: Vec<Condition>,
 }
 
-/// The progress of a backup.
+/// The progress of a backup. Pending means that the backup cannot start yet.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BackupPhase {
     /// The backup cannot start yet.

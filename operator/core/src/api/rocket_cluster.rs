@@ -110,11 +110,11 @@ pub const MAX_NAME_LENGTH: usize = 41;
 #[serde(rename_all = "camelCase")]
 pub struct RocketClusterSpec {
     /// The deployment mode, which determines whether and how brokers replicate messages. In a
-    /// mode's name, 2m-2s stands for the default size of two masters and two slaves. A cluster can
-    /// be larger.
+    /// mode's name, 2m-2s stands for two masters and two slaves. That is only the default size, and
+    /// a cluster can be larger.
     pub mode: ClusterMode,
-    /// The name of the cluster in RocketMQ (brokerClusterName). It cannot be changed. Default:
-    /// metadata.name.
+    /// The name of the cluster in RocketMQ (`brokerClusterName`). It cannot be changed. Default:
+    /// `metadata.name`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 127), regex(pattern = r"^[%|a-zA-Z0-9_-]+$"))]
     pub cluster_name: Option<String>,
@@ -134,7 +134,7 @@ pub struct RocketClusterSpec {
     pub image: Option<ImageSpec>,
     /// Additional labels for all Kubernetes objects of the cluster, for example for cost allocation
     /// or backup tools. A change causes a rolling restart. The operator reserves all labels with
-    /// the prefix `rocketcluster.io/`, and the `app.kubernetes.io/` labels `name`, `instance`,
+    /// the prefix `rocketcluster.io/`. Under `app.kubernetes.io/`, it reserves `name`, `instance`,
     /// `component` and `managed-by`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 64))]
@@ -181,11 +181,11 @@ pub struct RocketClusterSpec {
     #[serde(default)]
     pub paused: bool,
     /// If true, all pods are stopped. The volumes and addresses are kept, regardless of
-    /// storage.whenScaled.
+    /// `storage.whenScaled`.
     #[serde(default)]
     pub hibernated: bool,
     /// Controls when this cluster adopts the pod settings and default images of a new operator
-    /// version. Changes that you make to this spec are applied immediately.
+    /// version. Your own changes to the cluster's spec are always applied immediately.
     #[serde(default)]
     pub updates: ClusterUpdatesSpec,
 }
@@ -286,7 +286,7 @@ impl JsonSchema for ConfigProperties {
 #[serde(rename_all = "camelCase")]
 pub struct NameServerSpec {
     /// The number of name servers. Changing it does not restart the brokers. Default: 1 in mode
-    /// single-master, 3 with broker.failover, and 2 otherwise.
+    /// single-master, 3 with `broker.failover`, and 2 otherwise.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 9))]
     pub replicas: Option<i32>,
@@ -322,8 +322,8 @@ pub struct NameServerSpec {
 pub struct BrokerSpec {
     /// The number of broker groups (broker names). You must set this field to use an autoscaler. If
     /// you define pools, this number applies only to the one pool that omits its own `groups`
-    /// field. Default: 1 in mode single-master; otherwise the number of existing groups, but at
-    /// least 1 in mode dledger and at least 2 in the other modes.
+    /// field. Default: 1 in mode single-master; otherwise the number of existing groups (at least 1
+    /// in mode dledger, and at least 2 in the other modes).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 999))]
     pub groups: Option<i32>,
@@ -337,13 +337,13 @@ pub struct BrokerSpec {
     )]
     pub pools: Vec<BrokerPoolSpec>,
     /// Settings for the removal of broker groups that the spec no longer includes. A group is
-    /// normally removed only after its messages have been consumed. These lists define the
-    /// exceptions.
+    /// normally removed only after its messages have been consumed. The lists in this object define
+    /// the exceptions.
     #[serde(default)]
     pub scale_in: ScaleInSpec,
-    /// The ordered topics that also get queues on newly added broker groups. Other ordered topics
-    /// stay on their current groups, because adding queues maps keys to different queues, and
-    /// messages with the same key can then briefly arrive out of order.
+    /// The ordered topics to extend to newly added broker groups. By default, an ordered topic
+    /// stays on its current groups, because adding queues moves keys to different queues. Messages
+    /// with the same key can then briefly arrive out of order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 256), inner(length(min = 1, max = 127)))]
     pub rebalance_topics: Vec<String>,
@@ -371,8 +371,8 @@ pub struct BrokerSpec {
     #[serde(default = "default_name_prefix")]
     #[schemars(length(min = 1, max = 100), regex(pattern = r"^[%|a-zA-Z0-9_-]+$"))]
     pub name_prefix: String,
-    /// Explicit broker names for the groups 0, 1 and so on, which are used instead of
-    /// `<namePrefix>-N`. For example, you can keep the names of a cluster from which you migrate.
+    /// Explicit broker names to use instead of `<namePrefix>-N`, in the order of the group numbers,
+    /// starting with 0. For example, you can keep the names of a cluster from which you migrate.
     /// The list cannot be changed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(
@@ -389,14 +389,14 @@ pub struct BrokerSpec {
     /// Enables continuous backups to S3. A sidecar in each broker pod creates them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupSpec>,
-    /// The PodDisruptionBudgets of the brokers. If every broker group can keep accepting messages
-    /// while any one of its brokers is down, each group has its own budget. Otherwise, two or three
-    /// groups share each budget.
+    /// The PodDisruptionBudgets of the brokers. Each broker group has its own budget if every group
+    /// can lose any one broker and still accept messages. Otherwise, each budget covers two or
+    /// three groups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disruption_budget: Option<DisruptionBudgetSpec>,
     /// Resource requests and limits of each broker. Default: requests of 100m CPU and 128Mi memory;
-    /// the memory limit is the largest of three values: 1Gi, four times
-    /// config.memoryBudgetBytes, and four times config.tailRingBytes.
+    /// the memory limit is the largest of three values: 1Gi, four times `config.memoryBudgetBytes`,
+    /// and four times `config.tailRingBytes`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resources: Option<ResourceRequirements>,
     /// Settings for the broker pods.

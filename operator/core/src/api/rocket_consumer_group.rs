@@ -43,7 +43,7 @@ use super::rocket_cluster::VolumeRetentionPolicy;
 pub struct RocketConsumerGroupSpec {
     /// The RocketCluster in which the consumer group is created. It cannot be changed.
     pub cluster_ref: ClusterReference,
-    /// The name of the consumer group in RocketMQ. It cannot be changed. Default: metadata.name.
+    /// The name of the consumer group in RocketMQ. It cannot be changed. Default: `metadata.name`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 255), regex(pattern = r"^[%|a-zA-Z0-9_-]+$"))]
     pub group: Option<String>,
@@ -86,8 +86,8 @@ pub struct RocketConsumerGroupSpec {
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct LiteConsumerSpec {
-    /// The RocketMQ name of the parent topic of the lite topics. The parent must have the
-    /// messageType Lite.
+    /// The parent topic of the lite topics, given by its name in RocketMQ. The parent must have
+    /// `messageType: Lite`.
     #[schemars(length(min = 1, max = 127), regex(pattern = r"^[%|a-zA-Z0-9_-]+$"))]
     pub topic: String,
     /// Sets what happens if several clients subscribe to the same lite topic. With Shared, each
@@ -95,8 +95,8 @@ pub struct LiteConsumerSpec {
     /// messages, and the others lose their subscription. Default: Shared.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub model: Option<LiteSubscriptionModel>,
-    /// If true, clients receive the messages of all lite topics of the parent without subscribing
-    /// to them.
+    /// If true, clients receive messages from every lite topic under the parent topic, without
+    /// subscribing to each one.
     #[serde(default)]
     pub wildcard: bool,
     /// The maximum number of lite topics to which one client may subscribe. Default: 2000.
@@ -113,7 +113,9 @@ pub struct LiteConsumerSpec {
     pub reset_on_unsubscribe: bool,
 }
 
-/// The way in which several clients of a group share one lite topic.
+/// The way in which several clients of a group share one lite topic. With Shared (the default),
+/// each message goes to one of the clients. With Exclusive, the newest subscriber receives all
+/// messages, and the others lose their subscription.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LiteSubscriptionModel {
     /// Each message goes to one of the subscribers.

@@ -54,7 +54,7 @@ use super::rocket_cluster::VolumeRetentionPolicy;
 pub struct RocketTopicSpec {
     /// The RocketCluster in which the topic is created. It cannot be changed.
     pub cluster_ref: ClusterReference,
-    /// The name of the topic in RocketMQ. It cannot be changed. Default: metadata.name.
+    /// The name of the topic in RocketMQ. It cannot be changed. Default: `metadata.name`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 127), regex(pattern = r"^[%|a-zA-Z0-9_-]+$"))]
     pub topic: Option<String>,
@@ -119,7 +119,9 @@ pub enum MessageType {
     Lite,
 }
 
-/// The set of queues from which the queue of a message group is chosen.
+/// How a message group (ordering key) is assigned to a queue. With Cluster, the queue is chosen
+/// from all broker groups. With Broker, it is chosen from the broker group that the producer picks.
+/// Default: Cluster for a new topic; an existing topic keeps its setting.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OrderPlacement {
     /// The queues of all broker groups, regardless of the producer's programming language.
@@ -128,7 +130,8 @@ pub enum OrderPlacement {
     Broker,
 }
 
-/// The policy for old messages.
+/// The policy for old messages. With Delete (the default), they are deleted when they expire. With
+/// Compaction, the newest message of each key is kept. The policy of a topic cannot be changed.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CleanupPolicy {
     /// Messages are deleted when they expire.

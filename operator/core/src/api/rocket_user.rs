@@ -46,9 +46,9 @@ use super::security::RenewalSpec;
 #[serde(rename_all = "camelCase")]
 pub struct RocketUserSpec {
     /// The RocketCluster in which the user is created. The cluster must have
-    /// spec.security.authentication set. The reference cannot be changed.
+    /// `spec.security.authentication` set. The reference cannot be changed.
     pub cluster_ref: ClusterReference,
-    /// The name of the user in RocketMQ. It cannot be changed. Default: metadata.name.
+    /// The name of the user in RocketMQ. It cannot be changed. Default: `metadata.name`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 253), regex(pattern = r"^[a-zA-Z0-9._-]+$"))]
     pub user: Option<String>,
@@ -60,8 +60,8 @@ pub struct RocketUserSpec {
         inner(length(min = 1, max = 255), regex(pattern = r"^[%|a-zA-Z0-9_-]*[*]?$"))
     )]
     pub publish: Vec<String>,
-    /// The topics that the user may consume, using one of the groups in consumerGroups. A name that
-    /// ends with `*` matches all topics with that prefix.
+    /// The topics that the user may consume, using one of the groups in `consumerGroups`. A name
+    /// that ends with `*` matches all topics with that prefix.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(
         length(max = 256),
@@ -76,8 +76,8 @@ pub struct RocketUserSpec {
         inner(length(min = 1, max = 255), regex(pattern = r"^[%|a-zA-Z0-9_-]*[*]?$"))
     )]
     pub consumer_groups: Vec<String>,
-    /// Additional permissions, with one entry for each resource. An entry replaces what publish,
-    /// consume and consumerGroups grant for the same resource.
+    /// Additional permissions, with one entry for each resource. An entry overrides the permissions
+    /// that the fields `publish`, `consume` and `consumerGroups` grant for the same resource.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(
         length(max = 256),
@@ -100,9 +100,9 @@ pub struct RocketUserSpec {
     /// NAME is the name of this resource.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub binding_secret_ref: Option<SecretReference>,
-    /// Renews the user's password, while the old password stays valid for an overlap period. The
-    /// new password comes with a new username of the form NAME@GENERATION, which is also written to
-    /// the Secret.
+    /// Renews the user's password. The old password stays valid for an overlap period. The new
+    /// password comes with a new username of the form NAME@GENERATION, which is also written to the
+    /// Secret.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(extend("x-kubernetes-map-type" = "atomic"))]
     pub password_renewal: Option<RenewalSpec>,

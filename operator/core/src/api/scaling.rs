@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct ScaleInSpec {
-    /// Consumer groups that are no longer in use, and that the removal should not wait for. These
-    /// groups lose their unconsumed messages on the removed brokers.
+    /// Consumer groups that are no longer in use. The removal of a broker group does not wait for
+    /// them. These consumer groups lose their unconsumed messages on the removed brokers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 256), inner(length(min = 1, max = 255)))]
     pub ignored_consumer_groups: Vec<String>,
@@ -25,8 +25,8 @@ pub struct ScaleInSpec {
     pub ignored_topics: Vec<String>,
     /// The names of broker groups whose master is permanently lost, such as broker-2. When you
     /// scale in, these groups are removed without being drained, so their unconsumed messages are
-    /// lost. The master must have been absent for five minutes. If the master returns or the group
-    /// is recreated, the entry no longer has any effect.
+    /// lost. An entry takes effect only after the master has been absent for five minutes. If the
+    /// master returns or the group is recreated, the entry no longer has any effect.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 256), inner(length(min = 1, max = 255)))]
     pub lost_broker_groups: Vec<String>,
@@ -46,7 +46,7 @@ pub struct ScaleInStatus {
     pub messages: Option<i64>,
     /// Describes what the step is waiting for.
     pub message: String,
-    /// The time of the last progress, which is when the step started or when `messages` last
+    /// When the removal last made progress, that is, when the step started or `messages` last
     /// decreased.
     pub progressed: Time,
 }

@@ -15,14 +15,14 @@ use super::secret_reference::SecretReference;
 #[serde(rename_all = "camelCase")]
 pub struct SecuritySpec {
     /// Enables users and permissions. Set `authentication: {}` to use the default settings. The
-    /// Secret NAME-rocketmq-admin, where NAME is the name of the RocketCluster, holds the first
-    /// user, who has all permissions. Default: every client has full access.
+    /// first user has all permissions, and is stored in the Secret NAME-rocketmq-admin, where NAME
+    /// is the name of the RocketCluster. Default: every client has full access.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(extend("x-kubernetes-map-type" = "atomic"))]
     pub authentication: Option<AuthenticationSpec>,
     /// Enables TLS for clients and between the servers. Set `tls: {}` to use the default settings.
-    /// Default: the servers accept plaintext, and also TLS with certificates that clients cannot
-    /// verify.
+    /// Default: the servers accept both plaintext and TLS, but clients cannot verify the servers'
+    /// certificates.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(extend("x-kubernetes-map-type" = "atomic"))]
     pub tls: Option<TlsSpec>,
@@ -45,7 +45,8 @@ pub struct SecuritySpec {
 #[serde(rename_all = "camelCase")]
 pub struct AuthenticationSpec {
     /// With Enforcing (the default), brokers reject requests that are not authenticated or that
-    /// lack the required permission. With Permissive, users exist, but no request is rejected yet.
+    /// lack the required permission. With Permissive, users are created, but brokers do not reject
+    /// any requests.
     #[serde(default)]
     pub mode: SecurityEnforcementMode,
 }
@@ -64,8 +65,8 @@ pub struct TlsSpec {
     /// NAME-rocketmq-tls, where NAME is the name of the RocketCluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_ref: Option<SecretReference>,
-    /// If true, clients must present a certificate from the same CA as the servers' certificate.
-    /// This takes effect only in mode Enforcing.
+    /// If true, clients must present a certificate from the CA that issued the servers'
+    /// certificate. This takes effect only in mode Enforcing.
     #[serde(default)]
     pub require_client_certificates: bool,
 }
@@ -77,8 +78,8 @@ pub const MAX_RENEWAL_GENERATION: i32 = 1_000;
 /// restarted.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BrokersPasswordRenewalSpec {
-    /// Increase this number to start a renewal. Setting an earlier number returns to the password
-    /// of that generation.
+    /// Increase this number to start a renewal. If you set an earlier number, the brokers return to
+    /// the password of that generation.
     #[serde(default = "first_generation")]
     #[schemars(range(min = 1, max = MAX_RENEWAL_GENERATION))]
     pub generation: i32,

@@ -37,12 +37,12 @@ pub struct RocketClusterStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub operator_version: Option<String>,
     /// The operator version whose pod settings and default images the cluster uses. During an
-    /// update, this is an older version that is still in use. While it differs from
-    /// operatorVersion, the UpdatePending condition explains what the update is waiting for.
+    /// update, this is an older version that is still in use. While this version differs from
+    /// `operatorVersion`, the UpdatePending condition explains what the update is waiting for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
     /// A hash of the last spec that the operator applied completely. The hash does not include
-    /// spec.paused.
+    /// `spec.paused`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub applied_spec_hash: Option<String>,
     /// The conditions of the cluster are Ready, Available, Progressing, Degraded, UpdatePending,
@@ -58,13 +58,13 @@ pub struct RocketClusterStatus {
     /// The endpoint for gRPC clients, from which they discover all brokers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grpc: Option<GrpcEndpointStatus>,
-    /// The addresses of each listener in spec.listeners.
+    /// The addresses of each listener in `spec.listeners`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = MAX_LISTENERS))]
     #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["name"]))]
     pub listeners: Vec<ListenerStatus>,
-    /// One entry for each broker, up to 200 entries. In a larger cluster, whole groups are omitted,
-    /// starting with the groups whose brokers are all ready and up to date.
+    /// One entry for each broker, up to 200 entries. In a larger cluster, whole groups are omitted.
+    /// Groups whose brokers are all ready and up to date are omitted first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = MAX_BROKER_ROWS))]
     #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["pod"]))]
@@ -78,8 +78,8 @@ pub struct RocketClusterStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub console: Option<ConsoleStatus>,
     /// Lists what the cluster is waiting for, and since when. The list holds at most 100 entries.
-    /// If there are more, entries for pods that are not running are kept first, and then the oldest
-    /// ones.
+    /// If there are more, entries for pods that are not running have priority, followed by the
+    /// oldest entries.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = MAX_STATUS_ROWS))]
     #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["for"]))]
@@ -87,8 +87,8 @@ pub struct RocketClusterStatus {
     /// The progress of removing a broker group. It is present only during a removal.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scale_in: Option<ScaleInStatus>,
-    /// The migration progress of each broker group, while bootstrap.migration is set. If there are
-    /// more than 100 groups, the groups that have already taken over are omitted first.
+    /// The migration progress of each broker group, while `bootstrap.migration` is set. If there
+    /// are more than 100 groups, the groups that have already taken over are omitted first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = MAX_STATUS_ROWS))]
     #[schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["name"]))]
@@ -99,21 +99,21 @@ pub struct RocketClusterStatus {
     #[schemars(length(max = MAX_STATUS_ROWS), extend("x-kubernetes-list-type" = "set"))]
     pub overrides: Vec<String>,
     /// Whether all brokers have started since the cluster was restored from a backup. Once this is
-    /// true, an empty volume is never restored from bootstrap.restore again.
+    /// true, an empty volume is never restored from `bootstrap.restore` again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub restored: bool,
     /// The last time that a broker was restored from a backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored_at: Option<Time>,
-    /// The results of the latest restore drills, if broker.backup.drill is set.
+    /// The results of the latest restore drills, if `broker.backup.drill` is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore_drill: Option<RestoreDrillStatus>,
     /// The size of the largest broker volume, excluding pools that set their own size. You cannot
-    /// set spec.broker.storage.size below this value.
+    /// set `spec.broker.storage.size` below this value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 24))]
     pub broker_volume_size: Option<String>,
-    /// The size of the largest name server volume. You cannot set spec.nameServer.storage.size
+    /// The size of the largest name server volume. You cannot set `spec.nameServer.storage.size`
     /// below this value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 24))]
@@ -122,8 +122,8 @@ pub struct RocketClusterStatus {
     /// their own size are not included. A new group is included once it accepts messages.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub groups: Option<i32>,
-    /// The label selector of the scale subresource. It selects the first broker of each group that
-    /// spec.broker.groups controls.
+    /// The label selector of the scale subresource. For each group that is counted in
+    /// `spec.broker.groups`, it selects the first broker.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub selector: Option<String>,
     /// The number of brokers that should run.
@@ -135,8 +135,8 @@ pub struct RocketClusterStatus {
     /// The number of brokers that run with the requested settings.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub up_to_date_brokers: Option<i32>,
-    /// The number of brokers that have caught up with their master, including the masters
-    /// themselves. It is reported only for groups with more than one broker.
+    /// The number of masters, plus the number of brokers that have caught up with their master. It
+    /// is reported only if groups have more than one broker.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub in_sync_brokers: Option<i32>,
 }
@@ -235,12 +235,12 @@ pub struct BrokerGroupStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub epoch: Option<i64>,
     /// The pods that can become master without losing messages, including the current master. It is
-    /// set only with failover, and only for groups that are listed in status.brokers.
+    /// set only with failover, and only for groups that are listed in `status.brokers`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = MAX_REPLICAS_PER_GROUP), extend("x-kubernetes-list-type" = "set"))]
     pub in_sync_set: Vec<String>,
     /// The group's last election. It is set only with failover, and only for groups that are listed
-    /// in status.brokers.
+    /// in `status.brokers`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_election: Option<ElectionStatus>,
 }

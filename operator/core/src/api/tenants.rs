@@ -47,7 +47,8 @@ pub struct TenantQuotaSpec {
     /// deleted.
     #[schemars(range(min = 0, max = MAX_OBJECTS))]
     pub topics: i32,
-    /// The maximum sum of `queues` over all topics of the tenant.
+    /// The maximum total number of queues, calculated by adding up the `queues` fields of the
+    /// tenant's topics.
     #[schemars(range(min = 0))]
     pub queues: i32,
     /// The maximum number of consumer groups, including groups that were retained when their
@@ -57,7 +58,7 @@ pub struct TenantQuotaSpec {
     /// The maximum number of users.
     #[schemars(range(min = 0, max = MAX_OBJECTS))]
     pub users: i32,
-    /// Limits for each user of the tenant, which each broker enforces separately. The quota of a
+    /// Limits for each user of the tenant. Each broker enforces them separately. The quota of a
     /// RocketUser can lower these limits, but cannot raise them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub per_user: Option<QuotaSpec>,

@@ -25,7 +25,7 @@ pub struct ClusterUpdatesSpec {
     pub maintenance_windows: Vec<MaintenanceWindow>,
     /// If true, the operator rolls out a new image without first pulling and running it in a test
     /// pod. Use this if, for example, a resource quota leaves no room for the test pod. The setting
-    /// also applies to changes of spec.image.
+    /// also applies to changes of `spec.image`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub skip_image_check: bool,
 }
