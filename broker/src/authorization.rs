@@ -299,9 +299,9 @@ impl Authorizer {
             user,
         } = caller;
 
-        // `verify` records two things: whether the signature is valid, and whether it was checked
-        // at all. `authorize` does not call `verify` for an exempt request, so
-        // `unused_signature_check` is still `Some` afterwards exactly if the request is exempt.
+        // `verify` uses up `unused_signature_check`, and records the result in
+        // `is_signature_valid`. `authorize` does not call `verify` for an exempt request. So if the
+        // check is still unused afterwards, the request is exempt.
         let mut is_signature_valid = false;
         let mut unused_signature_check = Some(is_signed);
         let verify = |secret: &SigningKey| {

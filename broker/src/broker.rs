@@ -287,6 +287,7 @@ impl Broker {
         let health = serve_probes(&settings)?;
         let dledger_startup = prepare_dledger(&settings, &mut store_config)?;
 
+        // Open the store, and build the broker around it.
         let store = open_store(store_config, Arc::clone(&clock), disk).await?;
         let addresses = (listen_address, ha_listener.port());
         let (broker, registrar_inputs) =
@@ -305,9 +306,9 @@ impl Broker {
         warn_of_lost_topics(state);
         persist_metadata(state).await;
 
-        // `hold_reads` makes reads of corrupted records wait for a repair. A broker that starts as
-        // master reads its state records before the repair runs, so it would wait forever. For such
-        // a broker, `start_repair` below makes the call.
+        // `hold_reads` makes reads of corrupted records wait for a repair. Do not call it yet on a
+        // master, which reads its state records before the repair runs, and would wait forever. On
+        // a master, `start_repair` below calls `hold_reads`.
         let repair = LogRepair::new(state);
         if !state.node.is_master() {
             repair.hold_reads();
@@ -588,6 +589,8 @@ impl Broker {
             return;
         }
         let grace_deadline = Instant::now() + state.node.settings.shutdown_grace_period;
+
+        // A truncation of the log that waits for a failing disk must not hold up the shutdown.
         state.store.stop_waiting_for_disk();
 
         // Hand over the master's role first, so that clients find a successor when this broker
@@ -607,6 +610,7 @@ impl Broker {
         let drain_deadline = grace_deadline + drain_period;
         let _ = tokio::time::timeout(drain_period, state.node.wait_connections_closed()).await;
         forward::finish_forwarding(state, drain_deadline).await;
+
         // Some sends may still wait for a slave to copy their messages. Give the slaves time to do
         // so.
         ha::wait_until_slaves_have_log(state, drain_deadline).await;
@@ -1088,6 +1092,7 @@ fn load_metadata(
         Arc::clone(unlogged_changes),
     )?
     .with_light_queues(raw_config.enable_lmq);
+
     // Users enter the state log only if there is a cipher to encrypt their records.
     let are_users_logged = user_cipher(settings).is_some();
     let users = AclUserManager::load(
@@ -1108,6 +1113,8 @@ fn load_metadata(
         Arc::clone(clock),
     )?;
 
+    // With a memory limit, the offset table counts its blocks of queues. For that it needs each
+    // topic's number of queues.
     let shared_topics = Arc::new(topics);
     if settings.memory_limit_bytes.is_some() {
         offsets.count_queue_blocks_of(Arc::clone(&shared_topics));

@@ -77,12 +77,15 @@ pub(crate) async fn run(broker: Arc<BrokerState>, stop: CancellationToken) {
     let running = async {
         let mut roles = broker.node.role.subscribe();
         let mut must_announce = false;
+
+        // Make the first round announce this group's queues.
         topics.request_queue_announcement();
 
         loop {
             // Other tasks may be waiting for this round to finish. So call `begin` and `finish`
             // even if the round has no work.
             let have_own_queues_changed = rounds.begin();
+
             // `must_announce` stays set until `sync_with_masters` has sent the announcement.
             must_announce |= have_own_queues_changed;
             let has_work =

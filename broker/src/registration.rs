@@ -644,19 +644,23 @@ impl RegistrationWorker {
             });
         }
 
-        let mut roles = broker.node.role.subscribe();
+        let mut promotion_watch = broker.node.role.subscribe();
         let cannot_forward = async {
             // Give up if no master is known, but only after the time for two elections. Two may be
             // needed, because the first successor may fail at once.
             tokio::time::sleep(2 * election_timeout).await;
-            let mut roles = broker.node.role.subscribe();
-            let _ = roles.wait_for(|role| role.master.address.is_none()).await;
+            let mut master_watch = broker.node.role.subscribe();
+            let _ = master_watch
+                .wait_for(|role| role.master.address.is_none())
+                .await;
         };
+
+        // Wait until all polls have ended, or until there is a reason to stop early.
         tokio::select! {
             _ = tokio::time::timeout(SUCCESSOR_TIMEOUT, successor_polls.join_all()) => {}
             () = cannot_forward => {}
             () = self.state.shutdown_grace_period_ended.notified() => {}
-            _ = roles.wait_for(|role| role.role == ReplicaRole::Master) => {}
+            _ = promotion_watch.wait_for(|role| role.role == ReplicaRole::Master) => {}
         }
     }
 
@@ -697,22 +701,27 @@ impl RegistrationWorker {
         let is_due = |server: &NameServer| {
             !server.is_registration_in_flight && server.next_registration_at <= now
         };
-
-        // Stop if nothing is due. Also stop if this broker has just stopped being master: if it
-        // registered before the new master, the routes would have no master (see
-        // `await_successor`).
-        if !self.servers.values().any(is_due) || self.is_former_master(&role) {
+        if !self.servers.values().any(is_due) {
             return;
         }
 
+        // If this broker has just stopped being master, it must not register before the new master.
+        // Otherwise the routes would have no master (see `await_successor`).
+        if self.is_former_master(&role) {
+            return;
+        }
+
+        // Note the role that is being registered, so that `is_former_master` notices its loss.
         self.is_registered_as_elected_master =
             role.role == ReplicaRole::Master && broker.node.elects_master();
+
         let registration = Registration::new(
             broker,
             &role,
             TopicSelection::All,
             self.last_topic_change_seq,
         );
+
         // If a name server already has the current topics, a master with a fixed role may skip the
         // registration. A slave may not, because it needs the master's address from the response.
         // An elected master may not either, because a deposed master may have overwritten its entry
@@ -893,6 +902,7 @@ impl RegistrationWorker {
             last_topic_change_seq,
         );
 
+        // Remember the master that this name server has reported.
         let mut is_master_unknown = false;
         if let Some(master) = response.master {
             is_master_unknown = role.role == ReplicaRole::Slave && master.address.is_none();
@@ -913,6 +923,7 @@ impl RegistrationWorker {
             now + period
         };
 
+        // Apply what the response says about the ordered topics and the master.
         if role.role == ReplicaRole::Master
             && let Some(order_topics) = response.order_topics
         {
@@ -1253,6 +1264,8 @@ impl Registration {
                 register_request.with_ext("heartbeatTimeoutMillis", timeout.to_string());
         }
 
+        // While the log of a master with a fixed role is stalled, register its topics as read-only,
+        // so that producers choose other broker groups.
         let mut broker_permission = config.broker_permission;
         if crate::watchdog::must_turn_producers_away(broker) {
             broker_permission &= !perm::WRITE;

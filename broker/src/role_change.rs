@@ -104,6 +104,7 @@ async fn force_rebalance(broker: &Arc<BrokerState>) {
     tokio::time::sleep(FIRST_PULL_TIMEOUT).await;
     let pulling_groups = rebalances.take_pulling_groups();
 
+    // Revoke the queues of the other groups by hiding their members, where that is safe.
     let mut revoked_groups = Vec::new();
     for (name, group) in broker.clients.consumers.all() {
         if !pulling_groups.contains(&*name) && may_rebalance(broker, &name, &group).await {

@@ -113,6 +113,11 @@ fn launch(args: impl IntoIterator<Item = OsString>, only_controller: bool) -> Ex
     }
 
     logging::init();
+    run_on_new_runtime(config, only_controller)
+}
+
+/// Starts a tokio runtime, and blocks until [`run`] has finished on it.
+fn run_on_new_runtime(config: NamesrvConfig, only_controller: bool) -> ExitCode {
     let runtime = match tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .thread_name("namesrv")

@@ -20,6 +20,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use remoting::metrics::MetricsPage;
 use remoting::server::{ServerConfig, serve};
 use remoting::{ClientConfig, RemotingClient, TlsContext};
@@ -97,8 +98,31 @@ impl ControllerServer {
             shutdown.clone(),
         ));
 
-        // Give each other name server an outbox, which the Raft thread fills and a sender task
-        // drains.
+        let outboxes =
+            Self::spawn_peer_senders(&settings, &raft_client, &event_sender, &processor, shutdown);
+
+        let raft = ControllerRaftDriver::open(Arc::clone(&settings), leadership, outboxes)
+            .map_err(|error| start_error(error.to_string()))?;
+        let thread = runtime::thread::spawn("controller", move || raft.run(&event_receiver))
+            .map_err(|error| start_error(format!("cannot start a thread: {error}")))?;
+
+        Self::spawn_listener(listener, server_config, &settings, &processor, shutdown);
+        Ok(Self {
+            processor,
+            raft_client,
+            thread,
+        })
+    }
+
+    /// Gives each other name server an *outbox*, a queue of outgoing Raft messages, and spawns a
+    /// task that drains it. Returns the outboxes by Raft id, for the Raft thread to fill.
+    fn spawn_peer_senders(
+        settings: &ControllerSettings,
+        raft_client: &RemotingClient,
+        event_sender: &runtime::sync::mpsc::Sender<RaftThreadEvent>,
+        processor: &ControllerRequestProcessor,
+        shutdown: &CancellationToken,
+    ) -> BTreeMap<u64, mpsc::Sender<Bytes>> {
         let mut outboxes = BTreeMap::new();
         for (&id, peer) in &settings.peers {
             if id == settings.raft_id {
@@ -119,18 +143,7 @@ impl ControllerServer {
                 .run_until_cancelled_owned(sender.run(outbox_receiver));
             runtime::task::spawn_tracked(&processor.tasks, sending);
         }
-
-        let raft = ControllerRaftDriver::open(Arc::clone(&settings), leadership, outboxes)
-            .map_err(|error| start_error(error.to_string()))?;
-        let thread = runtime::thread::spawn("controller", move || raft.run(&event_receiver))
-            .map_err(|error| start_error(format!("cannot start a thread: {error}")))?;
-
-        Self::spawn_listener(listener, server_config, &settings, &processor, shutdown);
-        Ok(Self {
-            processor,
-            raft_client,
-            thread,
-        })
+        outboxes
     }
 
     /// Serves the controller's own port until `shutdown` is cancelled.

@@ -127,6 +127,8 @@ impl RemotingService for NamesrvRequestProcessor {
             return rejection.reply_to(&request).encode(out);
         }
 
+        // Reserve the memory for the decoded request until this method returns. If there is no
+        // room, the request is passed to this method again later.
         let decoding_bytes = decoding_bytes(&request);
         let Some(_decoding_memory) = self.memory.try_reserve_for_decoding(decoding_bytes) else {
             return connection.defer_request(DECODING_RETRY_DELAY);
@@ -181,6 +183,7 @@ impl NamesrvRequestProcessor {
             return Ok(());
         };
         if !self.state.config.load().enable_namespace_v2 {
+            // Let the administrator know that the client's namespace is ignored.
             self.state
                 .ignored_namespaces
                 .record(namespace_name, connection.peer());

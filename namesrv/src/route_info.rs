@@ -759,6 +759,7 @@ impl RouteInfoManager {
                 continue;
             };
             let members = &mut group.addr_by_broker_id;
+            // `members` is sorted by broker id.
             let has_min_id = members.values().next() == Some(&broker.broker_addr);
             if has_min_id {
                 departed_min_addr_by_group.insert(&broker.broker_name, &broker.broker_addr);

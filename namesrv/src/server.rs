@@ -206,6 +206,7 @@ impl NameServer {
         tasks.push(runtime::task::spawn(state.run_scan(shutdown.clone())));
         tasks.push(runtime::task::spawn(tls.watch(shutdown.clone())));
 
+        // A standalone controller has no main port, so it reports the controller's address.
         let controller_address = controller.as_ref().map(|(address, _)| *address);
         Ok(Self {
             shutdown: stop_on_error.disarm(),
@@ -291,16 +292,19 @@ fn build_server_config(
     let mut memory = memory_limit.map_or(defaults.memory, MemoryBudget::within);
 
     // If servers authenticate with certificates, producers and consumers count as anonymous
-    // clients, so raise the limit on such clients. Derive the limit from the memory limit, unless
-    // the administrator has changed `max_connections`, which then applies alone.
+    // clients, so raise the limit on such clients to what fits into the memory limit.
     if tls.checks_peers() {
-        let has_default_limit = config.max_connections == NamesrvConfig::default().max_connections;
-        let applied_limit = if has_default_limit {
+        // If the administrator has changed `max_connections`, that limit applies alone.
+        let has_default_max_connections =
+            config.max_connections == NamesrvConfig::default().max_connections;
+        let memory_limit_for_clients = if has_default_max_connections {
             memory_limit
         } else {
             None
         };
-        memory.client_ports.allow_anonymous_clients(applied_limit);
+        memory
+            .client_ports
+            .allow_anonymous_clients(memory_limit_for_clients);
     }
 
     Ok(ServerConfig {

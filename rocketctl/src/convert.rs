@@ -595,6 +595,7 @@ fn read_broker_sets<'a>(
         let files = config_files(volumes, objects, &mut old.warnings);
         let property = |key: &str| find_property(&files, key);
 
+        // Detect how the masters are elected. One StatefulSet decides this for the whole cluster.
         for (key, election) in [
             ("enableDLegerCommitLog", MasterElectionBackend::DLedger),
             ("enableControllerMode", MasterElectionBackend::Controller),
@@ -626,6 +627,7 @@ fn read_broker_sets<'a>(
         }
     }
 
+    // Split the replicas into masters and slaves.
     let master_count = if old.election == MasterElectionBackend::None {
         total_replicas - fixed_slave_count
     } else {

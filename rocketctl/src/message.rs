@@ -729,6 +729,7 @@ async fn print_messages(
 
     loop {
         tokio::select! {
+            // Find out which queues are assigned now, and start or stop their readers.
             _ = rebalance.tick() => match consumer.assigned_queues().await {
                 Ok(assigned) => readers.reassign(consumer, assigned, &event_sender),
                 Err(e) if is_forbidden(&e) => return Err(forbidden(&args.topic, e)),
@@ -741,6 +742,7 @@ async fn print_messages(
                         return Err(e);
                     }
 
+                    // Nothing is being read, so tell the user once why the command waits.
                     if has_no_readers && !has_explained_wait {
                         has_explained_wait = true;
                         explain_wait(&consumer.admin, &e).await;
@@ -750,6 +752,7 @@ async fn print_messages(
                 }
             },
 
+            // Handle the next event of a reader.
             event = event_receiver.recv() => match event {
                 Some(CliConsumerEvent::Message(queue, message)) => {
                     print_message(&queue.broker_name, &message, args.output)?;

@@ -354,14 +354,16 @@ fn check_most_recent(
         );
     }
 
-    // An acknowledged message was stored by a majority of the members. So if a majority still have
-    // their logs, at least one of these logs includes the message. An empty log counts as lost,
-    // because the member may have a new volume that lacks the messages it once acknowledged.
+    // Count the members that still have a log. An empty log counts as lost, because the member may
+    // have a new volume that lacks the messages it once acknowledged.
     let empty_log_end = Some((0, 0)); // Term 0 and index 0. A lost log (`None`) is even less.
     let log_count = end_by_member
         .values()
         .filter(|end| **end > empty_log_end)
         .count();
+
+    // An acknowledged message was stored by a majority of the members. So if a majority still have
+    // their logs, at least one of these logs includes the message.
     let has_majority = log_count > peer_ids.len() / 2;
     Ok((!has_majority).then(|| {
         format!(

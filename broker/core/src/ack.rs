@@ -322,8 +322,7 @@ impl SendResponseEncoder {
         }
 
         // Encode all other responses here. The response to a send has the comma-separated ids of
-        // its messages. Any other request gets an empty response, with only the code and the
-        // remark.
+        // its messages, so collect them in `ids`.
         ids.clear();
         self.push_id(ids, ack.phy_offset);
         let mut transaction_id = None;
@@ -338,6 +337,7 @@ impl SendResponseEncoder {
             }
             SendAckPayload::HalfMessage(id) => transaction_id = Some(&**id),
             SendAckPayload::TimerMessage(handle) => recall_handle = Some(&**handle),
+            // Any other request gets an empty response, with only the code and the remark.
             SendAckPayload::Done | SendAckPayload::Frame(_) | SendAckPayload::Notifier(_) => {
                 let empty_response = RemotingCommand {
                     opaque: ack.opaque,

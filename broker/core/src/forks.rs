@@ -451,10 +451,10 @@ impl ForkTable {
             .filter(|fork| is_relevant(fork.id.position))
             .filter_map(|fork| fork.end(&group.topic, group.queue_id));
 
-        // A committed offset past a fork's end offset proves a crossing, unless it is the group's
-        // first commit. Later on, only an offset reset or a consumer that has crossed the fork can
-        // move the offset there. But a first commit may come from lost messages, so its group is
-        // marked as *unproven*.
+        // A committed offset past a fork's end offset normally proves a crossing: only an offset
+        // reset, or a consumer that has crossed the fork, can move the offset there. The exception
+        // is a group's first commit, which may come from lost messages. Such a group is marked as
+        // *unproven*.
         //
         // An unproven or missing commit counts as offset 0, which is not past any fork.
         let trusted_commit = if tables.is_unproven(group) {

@@ -141,10 +141,13 @@ impl BrokerState {
         let shares = &self.metadata.shares;
         let is_checked =
             store::is_light_queue(topic) || topic.starts_with(RETRY_GROUP_TOPIC_PREFIX);
-        if !is_checked
-            || !shares.group_topics.has_memory_limit()
-            || self.has_pop_retry_topic(group, topic)
-        {
+
+        // Room is reserved only under a memory limit, and only for a retry topic that does not
+        // exist yet.
+        let needs_room = is_checked
+            && shares.group_topics.has_memory_limit()
+            && !self.has_pop_retry_topic(group, topic);
+        if !needs_room {
             return Ok(());
         }
 
@@ -318,6 +321,8 @@ impl BrokerState {
         let metadata = &self.metadata;
         let shares = &metadata.shares;
 
+        // Each table's `release` gets the table's usage, and a test of whether an entry still
+        // exists.
         let has_topic = |topic: &str| metadata.topics.table().get(topic).is_some();
         shares.topics.release(self.topic_usage(), has_topic);
         self.release_group_topic_shares();

@@ -645,6 +645,8 @@ impl BrokerState {
         let end = receiver
             .await
             .unwrap_or(Err(DurabilityWaitError::Unconfirmed));
+
+        // The client's next step may be to ask the name servers for a new topic.
         self.node.registrar.wait_up_to_date().await;
         end
     }
@@ -887,6 +889,7 @@ impl BrokerState {
         // `lostBrokerGroups`, which may have changed. So tell the other masters to fetch this
         // broker's counts again.
         self.metadata.topics.request_queue_announcement();
+
         self.metadata
             .topics
             .update_auto_create_template(&new_config);

@@ -139,6 +139,7 @@ where
             }
             Err(trailers_frame) => {
                 let trailers = trailers_frame.into_trailers();
+                // Trailers are not subject to flow control, so give back any reserved room.
                 stream.reserve_capacity(0);
                 return stream.send_trailers(trailers.map_err(|_| Reason::INTERNAL_ERROR)?);
             }

@@ -137,6 +137,9 @@ pub(crate) fn decoded_bytes<M: GrpcRequest>(encoded: &[u8]) -> Result<usize, Dec
 
 /// Estimates how many bytes decoding a message allocates. Stops early once the estimate exceeds
 /// [`MAX_DECODED_BYTES`].
+///
+/// `layout` lists the fields that need special accounting, by field number. Any other field costs
+/// its encoded length.
 fn estimate(mut encoded: &[u8], layout: Layout) -> Result<usize, prost::DecodeError> {
     let mut total_bytes = 0;
     // The entries of a list usually follow one another. If they do not, each run of entries is
@@ -150,11 +153,15 @@ fn estimate(mut encoded: &[u8], layout: Layout) -> Result<usize, prost::DecodeEr
 
         total_bytes += match field.map(|(_, field)| *field) {
             None => value.len(),
+            // The decoded field shares the request's buffer.
             Some(Field::Shared) => 0,
             Some(Field::Nested(nested)) => estimate(value, nested)?,
+            // In a list of numbers, each encoded byte may be a whole entry.
             Some(Field::Numbers) => {
                 size_of::<i32>() * (MIN_LIST_SLOTS + SLOTS_PER_ENTRY * value.len())
             }
+            // One entry of a list costs its slots in the list, plus its content. `entry` is the
+            // entry's own layout.
             Some(Field::Repeated {
                 slot_bytes,
                 min_slots,

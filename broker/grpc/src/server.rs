@@ -94,7 +94,8 @@ pub async fn serve<S, A, F, IO>(
             }
         };
 
-        // Only a connection that is not protected can be evicted.
+        // Reserve a slot for the connection. This fails if a limit is reached and no connection can
+        // be evicted. A protected connection is never evicted.
         let slot = match connections.make_room() {
             Ok(slot) => slot,
             Err(limit) => {
@@ -197,6 +198,9 @@ async fn serve_connection<
     let mut calls = FuturesUnordered::new();
     let mut stall_check_timer = None;
     let mut grace_timer = None;
+
+    // `driver` polls the connection and its calls until the connection closes. Each poll is one
+    // time slice, which limits how long this connection keeps the thread from the others.
     let driver = poll_fn(|cx| {
         time_slice::begin();
 
@@ -216,6 +220,9 @@ async fn serve_connection<
         // Poll the running calls first, so that the connection can send their responses in this
         // same poll.
         time_slice::run_calls(&mut calls, cx);
+
+        // Poll the connection, which sends those responses and receives new calls. The result is
+        // `Pending` as long as the connection stays open.
         let mut has_new_calls = false;
         let connection_poll = loop {
             match connection.poll_accept(cx) {
@@ -231,30 +238,30 @@ async fn serve_connection<
                 Poll::Pending => break Poll::Pending,
             }
         };
+        let is_open = connection_poll.is_pending();
 
         if peer_is_dead.as_mut().poll(cx).is_ready() {
             tracing::debug!(%peer, "closed a gRPC connection that does not answer pings");
+            time_slice::end(cx);
             return Poll::Ready(Ok(()));
         }
 
         // Close the connection if there is no memory for its open calls. Check this only now that
         // the connection has written all it can, so that the calls which are still charged are
         // those that wait for the client.
-        if connection_poll.is_pending()
-            && budget.poll_out_of_memory(cx, &mut grace_timer).is_ready()
-        {
+        if is_open && budget.poll_out_of_memory(cx, &mut grace_timer).is_ready() {
             tracing::debug!(%peer, "closed a gRPC connection that leaves too many calls open");
+            time_slice::end(cx);
             return Poll::Ready(Ok(()));
         }
 
         // Start the calls that the connection has just received.
-        if has_new_calls && connection_poll.is_pending() {
+        if has_new_calls && is_open {
             time_slice::run_calls(&mut calls, cx);
         }
 
         // Close the connection if it is stalled.
-        let is_stalled = connection_poll.is_pending()
-            && budget.poll_stalled(cx, &mut stall_check_timer).is_ready();
+        let is_stalled = is_open && budget.poll_stalled(cx, &mut stall_check_timer).is_ready();
         time_slice::end(cx);
         if is_stalled {
             tracing::debug!(%peer, "closed a gRPC connection that does not take its responses");
@@ -298,14 +305,14 @@ async fn serve_call<S: MessagingService>(
 }
 
 /// Responds to a call that has failed authentication, after the delay that the error asks for.
+///
+/// The request's data is discarded, because unread data would take up the connection's flow-control
+/// window during the delay.
 async fn refuse(
     method: &str,
     mut messages: GrpcRequestStream,
     GrpcAuthenticationError { status, delay }: GrpcAuthenticationError,
 ) -> Result<wire::GrpcHttpResponse, GrpcError> {
-    // Discard the request's data in both branches below. Unread data would take up the connection's
-    // flow-control window during the delay.
-    //
     // A telemetry request is a stream that does not end, so its data is discarded only until the
     // delay is over. The `pending` future enforces the full delay even if the client ends its
     // request early.
@@ -322,6 +329,7 @@ async fn refuse(
         return Err(GrpcError::invalid_argument(status.message));
     }
 
+    // Any other request ends, so discard all of it, and then wait for the delay.
     messages.discard().await;
     if !delay.is_zero() {
         messages.read_ahead_during(tokio::time::sleep(delay)).await;
@@ -354,6 +362,7 @@ async fn handle_call<S: MessagingService>(
 
     let caller = match service.authenticate(call) {
         Ok(caller) => caller,
+        // `refuse` keeps the call open for a while, which needs memory too.
         Err(_) if !budget.admits_call() => return Err(wire::no_memory()),
         Err(authentication_error) => {
             return Box::pin(refuse(method, request_stream, authentication_error)).await;

@@ -189,25 +189,13 @@ impl<'a> HalfMessage<'a> {
             return TransactionCheckAction::GiveUp;
         }
 
-        // The waiting period starts when the broker stored the original message. But each check
-        // copies the message to the end of the half queue, and the copy has a new store timestamp.
-        // So for a copy, approximate the start by the time at which the producer created the
-        // message (`born_timestamp`). A time in the near future is clamped to the store timestamp.
-        // A time in the far future is not, because each copy would then restart the period.
-        let is_original = self.check_times.is_none()
-            && self.offset.queue_offset == self.offset.original_queue_offset;
-        let start_ms = if is_original {
-            record.store_timestamp
-        } else if record.born_timestamp > round.now_ms.saturating_add(round.file_reserved_ms) {
-            record.born_timestamp
-        } else {
-            record.born_timestamp.min(record.store_timestamp)
-        };
+        let start_ms = self.waiting_period_start_ms(round);
 
         // Whether a waiting period of `period_ms` is still running. If `start_ms` is more than
         // `period_ms` in the future, the clock was set back, and the period counts as over.
         let is_period_running =
             |period_ms: i64| round.now_ms.saturating_sub(start_ms).saturating_abs() < period_ms;
+
         let immunity_ms = record
             .property(property::CHECK_IMMUNITY_TIME_IN_SECONDS)
             .and_then(|seconds| std::str::from_utf8(seconds).ok()?.trim().parse().ok())
@@ -225,6 +213,29 @@ impl<'a> HalfMessage<'a> {
                 TransactionCheckAction::EndRound
             }
             _ => TransactionCheckAction::Check(check_count.saturating_add(1)),
+        }
+    }
+
+    /// Returns the time at which the waiting period before this message's checks has started.
+    fn waiting_period_start_ms(&self, round: &TransactionCheckParams) -> i64 {
+        // The period starts when the broker stored the original message.
+        let record = &self.record;
+        let is_original = self.check_times.is_none()
+            && self.offset.queue_offset == self.offset.original_queue_offset;
+        if is_original {
+            return record.store_timestamp;
+        }
+
+        // Each check copies the message to the end of the half queue, and the copy has a new store
+        // timestamp. So for a copy, approximate the start by the time at which the producer created
+        // the message. A time in the near future is clamped to the store timestamp. A time in the
+        // far future is not, because each copy would then restart the period.
+        let is_in_far_future =
+            record.born_timestamp > round.now_ms.saturating_add(round.file_reserved_ms);
+        if is_in_far_future {
+            record.born_timestamp
+        } else {
+            record.born_timestamp.min(record.store_timestamp)
         }
     }
 }

@@ -243,15 +243,17 @@ impl ClientForwarder {
         if role.role == ReplicaRole::Master {
             return self.decide_as_master(broker, policy);
         }
+
         if let Err(refusal) = check_may_forward(broker, now) {
             return ForwardDecision::Refuse(refusal);
         }
 
-        // Forward the request if the link to the master is open. A new link connects in the
-        // background. A link that has failed or closed is dropped, so that the next decision opens
-        // another one.
+        // Some requests may fall back to this slave if the master cannot be reached.
         let can_serve_locally =
             policy.falls_back_to_slave() && role.role == ReplicaRole::Slave && !is_copying_log;
+
+        // Forward the request if the link to the master is open. A new link connects in the
+        // background.
         let mut is_connecting = false;
         if let Some(address) = master {
             let link = match self.get_or_open_link(broker, client, role.term, address) {
@@ -264,6 +266,8 @@ impl ClientForwarder {
                 self.last_forwarded_at = Some(now);
                 return ForwardDecision::Forward(link);
             }
+
+            // Drop a link that has failed or closed, so that the next decision opens another one.
             is_connecting = link.is_connecting();
             if !is_connecting {
                 self.close();

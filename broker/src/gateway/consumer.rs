@@ -23,6 +23,7 @@ use super::retry_policy::{MAX_INVISIBLE_MS, ordered_batch_size};
 use super::session::{GrpcSession, LEASE_MS};
 use super::trace::is_ok;
 use super::{GrpcCaller, GrpcGateway, filter_of, group_of};
+use crate::append::group_commit::DurabilityRequirement;
 use crate::authorization::Authorized;
 use crate::blocking::run_blocking;
 use crate::forward::{ForwardPolicy, MasterLink};
@@ -150,10 +151,10 @@ impl GrpcGateway {
             MAX_BATCH
         };
 
-        // A call names one queue, but normally pops from any queue of the topic. The reason is that
-        // a simple consumer polls its queues one after the other, so one empty queue would hold it
-        // up. Only an ordered push consumer of a normal (not lite) topic pops from the named queue,
-        // because that consumer polls all its queues at once.
+        // A call names one queue. An ordered push consumer of a normal (not lite) topic polls all
+        // its queues at once, so it pops from the named queue. Every other call pops from any queue
+        // of the topic. Otherwise one empty queue would hold up a simple consumer, which polls its
+        // queues one after the other.
         let any_queue = -1;
         let pops_named_queue = is_ordered_push && !is_lite;
         let options = PopOptions {
@@ -214,6 +215,7 @@ impl GrpcGateway {
             .await;
         }
 
+        // The call is not forwarded, so pop on this broker.
         let pop_request = Arc::new(pop_request::validate(
             broker,
             &broker.node.config(),
@@ -677,48 +679,16 @@ impl GrpcGateway {
 
         let group = subject.group.clone();
 
-        // The wait need not check whether the consumer is still there, because this future is
-        // dropped if the client stops waiting.
+        // Wait until the user's quota allows the copy. The wait need not check whether the consumer
+        // is still there, because this future is dropped if the client stops waiting.
         let is_consumer_present = || true;
         let turn = wait_for_retry_quota(&self.broker, &caller.principal, is_consumer_present).await;
 
         // Copy and acknowledge in one blocking task, which finishes even if the client stops
-        // waiting. The task returns the durability requirement of the acknowledgement, or `None` if
-        // the message is no longer leased under this handle.
+        // waiting. The task holds `turn`, so that the next send-back waits until it has finished.
         let move_task = run_blocking(&self.broker, &caller.principal, move |broker| {
             let _turn = turn;
-            let lite_topic = handle.lite_topic.as_deref();
-            let message = (&handle).into();
-            let Some(phy_offset) = leases::position_if_held(broker, &subject, lite_topic, message)?
-            else {
-                return Ok(None);
-            };
-
-            // A delay level of -1 sends the message straight to the dead-letter topic.
-            let send_back_request = subject.principal().authorize(SendBackRequest {
-                group: subject.group.to_string(),
-                phy_offset,
-                delay_level: -1,
-                max_reconsume_times: None,
-                unit_mode: false,
-            })?;
-            send_back(broker, &send_back_request)?;
-
-            let mut encoder = PopLeaseRecordEncoder::default();
-            let ignore_outcome = |_| {};
-            leases::acknowledge_all(
-                broker,
-                &subject,
-                lite_topic,
-                &[message],
-                &mut encoder,
-                ignore_outcome,
-            );
-
-            // Append the acknowledgement to the log, and have the store write the appended records.
-            let durability = leases::store_for_response(broker, &mut encoder)?;
-            broker.store.drive();
-            Ok(Some(durability))
+            Self::copy_to_dlq_and_acknowledge(broker, &subject, &handle)
         });
 
         // Respond only once the acknowledgement is durable.
@@ -737,6 +707,49 @@ impl GrpcGateway {
             );
         }
         Ok(ForwardMessageToDeadLetterQueueResponse::default())
+    }
+
+    /// Copies the message of `handle` to the dead-letter topic, and then acknowledges it. Blocks.
+    ///
+    /// Returns the durability requirement of the acknowledgement, or `None` if the message is no
+    /// longer leased under this handle.
+    fn copy_to_dlq_and_acknowledge(
+        broker: &Arc<BrokerState>,
+        subject: &Authorized<ConsumeAuthorizationRequest<'_>>,
+        handle: &ReceiptHandle,
+    ) -> Result<Option<DurabilityRequirement>, RequestError> {
+        let lite_topic = handle.lite_topic.as_deref();
+        let message = PoppedMessageId::from(handle);
+        let Some(phy_offset) = leases::position_if_held(broker, subject, lite_topic, message)?
+        else {
+            return Ok(None);
+        };
+
+        // A delay level of -1 sends the message straight to the dead-letter topic.
+        let send_back_request = subject.principal().authorize(SendBackRequest {
+            group: subject.group.to_string(),
+            phy_offset,
+            delay_level: -1,
+            max_reconsume_times: None,
+            unit_mode: false,
+        })?;
+        send_back(broker, &send_back_request)?;
+
+        let mut encoder = PopLeaseRecordEncoder::default();
+        let ignore_outcome = |_| {};
+        leases::acknowledge_all(
+            broker,
+            subject,
+            lite_topic,
+            &[message],
+            &mut encoder,
+            ignore_outcome,
+        );
+
+        // Append the acknowledgement to the log, and have the store write the appended records.
+        let durability = leases::store_for_response(broker, &mut encoder)?;
+        broker.store.drive();
+        Ok(Some(durability))
     }
 
     /// Authorizes the group and the topic of a call.

@@ -313,13 +313,17 @@ impl Iterator for ReceiveMessageStream {
     /// `self.records` holds the popped records of all queues. `self.cursors` is a stack with one
     /// *cursor* for each queue. A cursor has the byte range of its queue's undelivered records.
     fn next(&mut self) -> Option<GrpcResponseChunk> {
-        // If no cursor is left, the last chunk has already been returned. Otherwise, size the chunk
-        // for the remaining responses: one for each message, and one for the time of the delivery.
-        let remaining_bytes = self.records.len() - self.cursors.last()?.record_byte_range.start;
+        // If no cursor is left, the last chunk has already been returned.
+        let next_record_start = self.cursors.last()?.record_byte_range.start;
+
+        // Size the chunk for the remaining responses: one for each message, and one for the time of
+        // the delivery.
+        let remaining_bytes = self.records.len() - next_record_start;
         let remaining_responses = self.remaining_messages + 1;
         let mut chunk = GrpcResponseChunk::for_remaining(
             remaining_bytes + remaining_responses * BYTES_ADDED_TO_RECORD,
         );
+
         if !self.has_sent_status {
             self.has_sent_status = true;
             chunk.push(&ReceiveMessageResponse {
@@ -328,8 +332,6 @@ impl Iterator for ReceiveMessageStream {
             });
         }
 
-        // Decompressing even a short body can take a long time, so a compressed message ends the
-        // chunk. Other connections can be served between two chunks.
         let mut has_decompressed = false;
         while let Some(cursor) = self.cursors.last_mut() {
             // Parsing fails when the cursor has no records left. In that case, continue with the
@@ -340,6 +342,9 @@ impl Iterator for ReceiveMessageStream {
                 self.cursors.pop();
                 continue;
             };
+
+            // Decompressing even a short body can take a long time, so a compressed message ends
+            // the chunk too. Other connections can be served between two chunks.
             if chunk.is_full() || has_decompressed {
                 return Some(chunk);
             }
@@ -375,6 +380,7 @@ impl Iterator for ReceiveMessageStream {
                 .next()
                 .map_or(record.reconsume_times, i32::from);
             system_properties.delivery_attempt = Some(earlier_deliveries.saturating_add(1));
+
             if let Some((client_namespace, _)) = &self.namespace_and_topic {
                 namespace::strip_light_queues(client_namespace, message);
             }

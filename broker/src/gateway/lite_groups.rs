@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use broker_core::metadata::topic::Topic;
 use broker_core::pop::handle::ReceiptHandle;
 use futures::future::join_all;
 use grpc::message::{ReceiveMessageRequest, Status};
@@ -93,19 +94,8 @@ impl GrpcGateway {
             // This group does not have the parent topic, which can happen because the client's
             // endpoint may lead to any broker. All groups that have the topic are required.
             None => self.other_groups(&change.topic).await,
-            // For new subscriptions, the owners of their lite topics are required.
             Some(parent) if change.action == LiteSubscriptionAction::PartialAdd => {
-                // The owners are known once the queue counts of all groups have been fetched.
-                let parent = self.with_fetched_queue_counts(parent).await?;
-                change
-                    .lite_topic_set
-                    .iter()
-                    .filter_map(|lite_topic| {
-                        let (owner, _queue_id) = parent.order_queues()?.owner(lite_topic)?;
-                        Some(owner.to_owned())
-                    })
-                    .filter(|owner| owner != self.broker.node.name())
-                    .collect()
+                self.other_owners(parent, &change.lite_topic_set).await?
             }
             Some(_) => BTreeSet::new(),
         };
@@ -152,6 +142,24 @@ impl GrpcGateway {
         let optional_groups = &self.other_groups(topic).await - &required_groups;
         join_all(optional_groups.into_iter().map(try_apply_in)).await;
         Ok(())
+    }
+
+    /// Returns the other broker groups that own any of `lite_topics`, which are lite topics of
+    /// `parent`.
+    async fn other_owners(
+        &self,
+        parent: Arc<Topic>,
+        lite_topics: &BTreeSet<String>,
+    ) -> Result<BTreeSet<String>, Status> {
+        // The owners are known once the queue counts of all groups have been fetched.
+        let parent = self.with_fetched_queue_counts(parent).await?;
+        let owners = lite_topics.iter().filter_map(|lite_topic| {
+            let (owner, _queue_id) = parent.order_queues()?.owner(lite_topic)?;
+            Some(owner.to_owned())
+        });
+        Ok(owners
+            .filter(|owner| owner != self.broker.node.name())
+            .collect())
     }
 
     /// Serves a receive call of any consumer. For a simple consumer of lite topics, this method

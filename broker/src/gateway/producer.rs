@@ -73,6 +73,39 @@ struct PendingSend {
     unregistered_topic: Option<Arc<Topic>>,
 }
 
+impl PendingSend {
+    /// Waits until the message is durable. Fails if the wait fails, or if `response_code` reports a
+    /// problem, such as an unavailable slave.
+    async fn wait_until_durable(
+        mut self,
+        broker: &Arc<BrokerState>,
+        received_at: Instant,
+    ) -> Result<(), RequestError> {
+        // The name servers may not know the topic yet, for example because this send has created
+        // it. The topic's record in the log must then become durable too, so extend the wait to the
+        // end of that record.
+        if let Some(topic) = &self.unregistered_topic {
+            match Box::pin(wait_for_new_topic(broker, topic)).await {
+                Some(topic_record_end) => {
+                    self.durability.end_phy_offset =
+                        self.durability.end_phy_offset.max(topic_record_end)
+                }
+                // The topic could not be logged, so a crash could lose it.
+                None => self.response_code = response_code::FLUSH_DISK_TIMEOUT,
+            }
+        }
+
+        self.durability
+            .wait(broker, self.bytes, received_at)
+            .await?;
+        if self.response_code != response_code::SUCCESS {
+            let no_remark = "";
+            return Err(RequestError::new(self.response_code, no_remark));
+        }
+        Ok(())
+    }
+}
+
 /// The outcome of appending the messages of one call.
 struct AppendedBatch {
     /// One response entry for each message.
@@ -331,6 +364,7 @@ impl GrpcGateway {
         // Wait for a master if necessary. `link` is `None` if this broker is the master.
         let link = self.master_link(session, ForwardPolicy::Always).await?;
 
+        // A master may have to wait too, before its store can take the messages.
         let must_wait_for_store =
             link.is_none() && self.must_wait_for_store(&caller.principal, session, &messages);
         if must_wait_for_store {
@@ -385,38 +419,18 @@ impl GrpcGateway {
             throttle.unblock_next_send();
         }
 
-        // Write the log, and wait for each message to become durable. The response entry of each
-        // appended message already reports success, and is replaced only if the wait fails.
+        // Write the log, and wait for each message to become durable. Meanwhile, the messages count
+        // toward the session's bytes in flight.
         let bytes = batch.pending.iter().map(|send| send.bytes).sum();
         let _in_flight = InFlightBytesGuard::count(&session.in_flight_bytes, bytes);
         self.group_commit.write().await;
-        for mut send in batch.pending {
-            // `unregistered_topic` is set if the name servers may not know the topic yet, for
-            // example because this send has created it. The topic's record in the log must then
-            // become durable too, so extend the wait to the end of that record.
-            if let Some(topic) = &send.unregistered_topic {
-                match Box::pin(wait_for_new_topic(broker, topic)).await {
-                    Some(topic_record_end) => {
-                        send.durability.end_phy_offset =
-                            send.durability.end_phy_offset.max(topic_record_end)
-                    }
-                    // The topic could not be logged, so a crash could lose it.
-                    None => send.response_code = response_code::FLUSH_DISK_TIMEOUT,
-                }
+        for send in batch.pending {
+            // The response entry already reports success, and is replaced only if the send fails.
+            let entry_index = send.response_entry_index;
+            if let Err(error) = send.wait_until_durable(broker, received_at).await {
+                broker.node.metrics.failed_sends.record(error.code);
+                batch.entries[entry_index] = failed(error.into());
             }
-
-            // Even after a successful wait, `response_code` may report a problem, such as an
-            // unavailable slave.
-            let error = match send.durability.wait(broker, send.bytes, received_at).await {
-                Ok(()) if send.response_code == response_code::SUCCESS => continue,
-                Ok(()) => {
-                    let no_remark = "";
-                    RequestError::new(send.response_code, no_remark)
-                }
-                Err(error) => error,
-            };
-            broker.node.metrics.failed_sends.record(error.code);
-            batch.entries[send.response_entry_index] = failed(error.into());
         }
 
         // Some messages may have been rejected because this master is handing over to another

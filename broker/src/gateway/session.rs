@@ -214,7 +214,7 @@ impl PubSubSettings {
     }
 }
 
-/// Whether the broker renews the leases of a client of this [`client_type`].
+/// Whether the [`client_type`] `kind` is a push consumer, of ordinary topics or of lite topics.
 pub(super) fn is_push_consumer(kind: i32) -> bool {
     matches!(
         kind,
@@ -650,6 +650,9 @@ impl GrpcSession {
         let registration_guard = Arc::clone(&self.registration_lock).lock_owned().await;
         let is_small = self.pub_sub_settings.lock().is_small(membership.as_ref());
 
+        // Register small settings right here. Large ones would hold up the event loop, so register
+        // them on a thread pool. `register` owns the lock guard, so that the lock is held until the
+        // registration ends, even if this call is cancelled.
         let session = Arc::clone(self);
         let owned_principal = principal.clone();
         let register = move |_: &Arc<BrokerState>| {
@@ -841,11 +844,14 @@ impl GrpcSession {
         // session does not track, for example if another master delivered them before a failover.
         // Adopt these batches.
         let mut adopted = broker.pop_leases.claim(self.auto_renew_consumer_id);
+
         // If the session is closed, also include its batches that still await their first renewal,
         // so that their leases are shortened too.
         if !is_open {
             adopted.extend(self.batches_awaiting_first_renewal.lock().drain(..));
         }
+
+        // Add the adopted batches to the session's own batches.
         let mut batches = self.auto_renewed_batches.lock();
         if !adopted.is_empty() {
             // This broker may have lost and regained the master's role during the session. The

@@ -100,6 +100,7 @@ impl TraceBuffer {
                 body: String::new(),
             });
 
+        // Add the record, and count the bytes that it takes in the buffer.
         let line = record.encode();
         let mut added_bytes = line.len();
         message.body += &line;

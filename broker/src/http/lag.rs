@@ -8,7 +8,7 @@ use std::time::Duration;
 use broker_core::BrokerState;
 use broker_core::filter::SubscriptionFilter;
 use broker_core::pop::queue::QueuePopLeases;
-use broker_core::pop::{PopQueueId, PopSourceTopicKind};
+use broker_core::pop::{GroupTopicPopLeases, PopQueueId, PopSourceTopicKind};
 use protocol::constants::RETRY_GROUP_TOPIC_PREFIX;
 
 use crate::backlog::BacklogScanner;
@@ -210,13 +210,9 @@ fn measure(
     let committed_offsets = broker.metadata.offsets.offsets(group, stored_topic);
     let topic_leases = broker.pop_leases.find(group, topic);
 
-    // A group either pops or pulls. Popped messages are leased to the group, so a group without
-    // leases pulls.
-    //
-    // A pulling group may have no committed offset in some queues. If the group has an offset in
-    // another queue, or assigns its queues itself, it evidently reads the topic. The backlog of a
-    // queue without an offset then starts at the queue's minimum offset. Otherwise the queue is
-    // skipped. The group's statistics use the same rule.
+    // Decide whether the queues without a committed offset count. They do if the group pulls (it
+    // has no pop leases) and evidently reads the topic: it has an offset in another queue, or
+    // assigns its queues itself. The group's statistics use the same rule.
     let is_pulling = topic_leases.is_none();
     let counts_uncommitted_queues = is_pulling
         && (committed_offsets.is_some() || ConsumerGroupTopics::of(broker, group).assigns_queues());
@@ -227,15 +223,8 @@ fn measure(
         _ => SubscriptionFilter::All,
     };
 
-    // The group's progress in a queue comes from its leases if it pops, or else from its offsets.
-    let pop_progress_in = |queue_id: i32| {
-        let lease_queues = topic_leases.as_ref()?.lock()?;
-        let queue = PopQueueId {
-            topic_kind,
-            id: queue_id,
-        };
-        lease_queues.queues.get(&queue).map(QueueProgress::of_pops)
-    };
+    // The progress of a pulling group comes from its offsets. If a queue without a committed offset
+    // counts, its backlog starts at its minimum offset.
     let pull_progress_in = |queue_id: i32, queue_end: i64| {
         let stored_offset = committed_offsets
             .as_ref()
@@ -257,11 +246,20 @@ fn measure(
     for queue_id in 0..config.write_queue_nums.max(config.read_queue_nums) {
         let (_, queue_end) = broker.store.offset_range(stored_topic, queue_id).ok()?;
 
+        // Use the group's pop leases in the queue if it has any, or else its offsets.
+        let pop_queue = PopQueueId {
+            topic_kind,
+            id: queue_id,
+        };
+        let progress = topic_leases
+            .as_ref()
+            .and_then(|topic_leases| pop_progress(topic_leases, pop_queue))
+            .or_else(|| pull_progress_in(queue_id, queue_end));
         let Some(QueueProgress {
             unacked_offset,
             unread_offset,
             leased_count,
-        }) = pop_progress_in(queue_id).or_else(|| pull_progress_in(queue_id, queue_end))
+        }) = progress
         else {
             // The group has not begun to consume this queue. Upstream counts nothing either.
             continue;
@@ -285,8 +283,8 @@ fn measure(
         in_flight_count += leased_count.unwrap_or(delivered.message_count);
         ready_count += unread.message_count;
 
-        // If no message is in flight, the first unread message is also the first unacknowledged
-        // one.
+        // Track the oldest unacknowledged and the oldest unread message of all queues. If no
+        // message is in flight, the first unread message is also the first unacknowledged one.
         let first_unread = unread.first_matching_offset().unwrap_or(queue_end);
         let first_unacked = delivered.first_matching_offset().unwrap_or(first_unread);
         oldest
@@ -308,6 +306,12 @@ fn measure(
         oldest_unread_age_ms: None,
     };
     Some((backlog, oldest))
+}
+
+/// Returns how far a group has popped `queue`, or `None` if it has no leases for that queue.
+fn pop_progress(topic_leases: &GroupTopicPopLeases, queue: PopQueueId) -> Option<QueueProgress> {
+    let lease_queues = topic_leases.lock()?;
+    lease_queues.queues.get(&queue).map(QueueProgress::of_pops)
 }
 
 /// How far a group has consumed one queue.

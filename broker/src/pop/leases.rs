@@ -223,8 +223,8 @@ fn release(
         commit_acked_offset(broker, group, topic, queue, leases);
 
         // An ordered queue is blocked while any of its messages is on lease. So wake the waiting
-        // consumers once the queue has no unexpired lease left, unless it is a *drained* lite
-        // topic, which has nothing left to pop.
+        // consumers once the queue has no unexpired lease left. Do not wake them for a *drained*
+        // lite topic, which has nothing left to pop.
         let is_drained = is_lite
             && leases.batch_count() == 0
             && leases.next_pop_offset() >= broker.store.max_offset(topic, 0);

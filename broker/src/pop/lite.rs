@@ -73,7 +73,11 @@ pub(super) fn attempt(
 ) -> PopAttemptOutcome {
     let subscriptions = &broker.lite_subscriptions;
     let client_key = client.key(request);
-    let user = client.user.as_deref().filter(|_| !client.is_administrator);
+    let ordinary_user = if client.is_administrator {
+        None
+    } else {
+        client.user.as_deref()
+    };
     let order_attempt_id = request.order_attempt_id.as_deref().unwrap_or_default();
 
     if let Err(outcome) = begin_pop(broker, (request, client), order_attempt_id, may_block) {
@@ -103,7 +107,9 @@ pub(super) fn attempt(
             break;
         }
         let Some(lite_topic) = subscriptions.take_ready(client_key) else {
-            // The next attempt continues an unfinished scan, which may find more lite topics.
+            // The ready list is empty. But a client that subscribes to all lite topics may still
+            // await a scan for lite topics with a backlog. The next attempt continues that scan, so
+            // keep `TryAgain` in that case.
             let is_scan_due = client.subscribes_all_lite_topics
                 && subscriptions.is_scan_due(client_key.parent_topic, client_key.group);
             if !is_scan_due {
@@ -111,6 +117,7 @@ pub(super) fn attempt(
             }
             break;
         };
+
         // Skip a lite topic that this call has already served. A second `pop_queue` would use the
         // same `order_attempt_id`, so it would count as a retry by the client and deliver the same
         // batch again. Skipping loses nothing, because the lite topic becomes ready again when the
@@ -123,11 +130,12 @@ pub(super) fn attempt(
         // offsets is limited. If that limit is reached, set the lite topic aside until after the
         // loop.
         let queue = lite::queue_name(client_key.parent_topic, &lite_topic);
-        if let Err(error) = check_offset_limit(broker, user, client_key.group, &queue) {
+        if let Err(error) = check_offset_limit(broker, ordinary_user, client_key.group, &queue) {
             topics_over_offset_limit.push((lite_topic, error));
             continue;
         }
 
+        // Pop one batch. Unless that succeeds, discard any records that it has added to the result.
         let records_start = builder.records.len();
         match pop_queue(&mut builder, &queue, lease_topic, may_block) {
             Ok(Some(lease_record_end)) => {

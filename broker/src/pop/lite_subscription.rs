@@ -9,6 +9,7 @@ use broker_core::lite::{
     LiteClientKey, LiteEvictionNotice, LiteQuotaExceeded, LiteSubscriptionOutcome,
     LiteSubscriptionRules,
 };
+use broker_core::metadata::topic::Topic;
 use config::broker::BrokerConfig;
 use protocol::header::NotifyUnsubscribeLiteRequestHeader;
 use protocol::lite::{
@@ -67,9 +68,8 @@ pub(crate) fn change_subscriptions(
     ))?;
     pop_request::require_master(broker)?;
 
-    // A group must be bound to the parent topic of its lite topics. Otherwise `attributes` is an
-    // error. That error is returned only when subscriptions are added, so that removing them is
-    // still allowed.
+    // `attributes` is an error if the group is not bound to this parent topic. Do not return that
+    // error yet: it prevents adding subscriptions, but not removing them.
     let group_config = broker.metadata.groups.find(client_key.group);
     let attributes = pop_request::lite_attributes(group_config.as_deref(), &request);
 
@@ -115,19 +115,10 @@ pub(crate) fn change_subscriptions(
         leases::block_until_loaded(broker)?;
     }
 
-    // Whether a lite topic belongs to this broker group. If the parent topic is spread over several
-    // broker groups, each lite topic has one of them as its owner. A lite topic without a known
-    // owner counts as belonging here.
-    let parent_topic = broker.metadata.topics.get(client_key.parent_topic);
-    let is_owned_here = |name: &str| {
-        let owner = parent_topic
-            .as_ref()
-            .and_then(|topic| topic.order_queues()?.owner(name));
-        owner.is_none_or(|(broker_group, _)| broker_group == broker.node.name())
-    };
-
     // Apply the change. This pauses delivery to the client until `resume` is called below, so that
     // its offsets can be reset first.
+    let parent_topic = broker.metadata.topics.get(client_key.parent_topic);
+    let is_owned_here = |name: &str| is_owned_by_own_group(broker, parent_topic.as_deref(), name);
     let outcome = subscriptions.change(
         client_key,
         action,
@@ -156,6 +147,18 @@ pub(crate) fn change_subscriptions(
         persist_pending_changes(broker)?;
     }
     reset_result
+}
+
+/// Whether `lite_topic` belongs to this broker group. If the parent topic is spread over several
+/// broker groups, each lite topic has one of them as its owner. A lite topic without a known owner
+/// counts as belonging here.
+fn is_owned_by_own_group(
+    broker: &BrokerState,
+    parent_topic: Option<&Topic>,
+    lite_topic: &str,
+) -> bool {
+    let owner = parent_topic.and_then(|topic| topic.order_queues()?.owner(lite_topic));
+    owner.is_none_or(|(broker_group, _)| broker_group == broker.node.name())
 }
 
 /// Appends the pending changes to the state log, and blocks until they are durable.

@@ -228,11 +228,16 @@ pub(crate) async fn pop(
     // Register as a waiter before the first attempt, so that a message that arrives during the
     // attempt wakes this pop.
     let mut waiter = register_waiter(broker, request).ok_or(EmptyPopReason::TooManyWaiting)?;
+
+    // An attempt can ask for memory, for the queues to be loaded, or for its pass over the queues
+    // to be continued. These variables carry the results to the next attempt.
     let mut granted_memory = None;
-    let mut quota_slots = None;
-    let mut has_wait_expired = false;
     let mut has_loaded_queues = false;
     let mut unfinished_pass = None;
+
+    // These variables are set by the wait for new messages, at the end of the loop.
+    let mut quota_slots = None;
+    let mut has_wait_expired = false;
 
     loop {
         if !broker.node.is_master() {
@@ -269,6 +274,7 @@ pub(crate) async fn pop(
             PopAttemptOutcome::NoMessages if has_wait_expired => {
                 return Err(EmptyPopReason::NoMessages);
             }
+            // This is the only outcome that leads to the wait below.
             PopAttemptOutcome::NoMessages => {}
             // Finish the pass even after the deadline, or the last queues might never be read.
             PopAttemptOutcome::MoreQueues(pass) => {
@@ -317,6 +323,9 @@ pub(crate) async fn pop(
             return Err(EmptyPopReason::NoMessages);
         }
         has_wait_expired = !is_woken;
+
+        // The next attempt uses the wake-up, so do not pass it on. Register again before that
+        // attempt.
         waiter.consume_wakeup();
         waiter = register_waiter(broker, request).ok_or(EmptyPopReason::TooManyWaiting)?;
     }
@@ -438,8 +447,11 @@ pub(crate) fn attempt(
     attempt_in_memory(broker, request, None, &mut None, has_loaded_queues)
 }
 
-/// Visits one slice of the queues, and pops the messages that are in memory. Continues
-/// `unfinished_pass` if it is set, and otherwise begins a new pass over the queues.
+/// Pops the messages that are in memory.
+///
+/// A *pass* visits the queues of the topic and of its retry topics. One call makes only a *slice*
+/// of a pass, at most [`QUEUES_PER_SLICE`] queues, so that other tasks can run in between. The call
+/// continues `unfinished_pass` if it is set, and otherwise begins a new pass.
 ///
 /// `memory` holds the memory that has been reserved for the response so far. If messages are
 /// popped, the reservation moves from `memory` into the result.
@@ -473,6 +485,8 @@ fn attempt_in_memory(
             return PopAttemptOutcome::NeedsDisk(PopQueueId { topic_kind, id });
         }
     };
+
+    // A pop from lite topics has its own way to find the queues.
     if let Some(lite_client) = &request.lite_client {
         let may_block = false;
         return lite::attempt(
@@ -484,6 +498,8 @@ fn attempt_in_memory(
         );
     }
 
+    // Lock the group's leases for the rest of the attempt, and record this pop and its user in
+    // them.
     let topic_leases = broker.pop_leases.open(&request.group, request.topic.name());
     let Some(mut lease_queues) = topic_leases.lock() else {
         return PopAttemptOutcome::NoMessages;
@@ -492,6 +508,7 @@ fn attempt_in_memory(
     lease_queues.charge_to(request.user.as_ref(), request.user_quota.as_ref());
     let mut builder = PopResultBuilder::new(broker, request, memory);
 
+    // Continue the unfinished pass after the queues that it has visited, or begin a new pass.
     let pass = unfinished_pass.unwrap_or_else(|| QueuePass {
         order: PopReadOrder::choose_randomly(broker, request),
         visited_count: 0,
@@ -727,6 +744,8 @@ fn attempt_with_disk(
         Ok(None) => return PopAttemptOutcome::TryAgain,
         Err(error) => return PopAttemptOutcome::Refused(leases::refusal(&error)),
     };
+
+    // A pop from lite topics finds its queues itself, and ignores `queue_id`.
     if let Some(lite_client) = &request.lite_client {
         if !broker.pop_leases.is_loaded() {
             return PopAttemptOutcome::TryAgain;
@@ -813,6 +832,7 @@ fn attempt_with_disk(
         queue: queue_id,
     };
 
+    // Read and lease the messages. The response must wait until the lease record is durable.
     let pop = SingleQueuePopContext {
         result_builder: &mut builder,
         topic_leases: &topic_leases,
@@ -1076,6 +1096,7 @@ impl<'a> PopResultBuilder<'a> {
             return MemoryReadOutcome::NeedsDisk;
         };
         let next_offset = leases.next_pop_offset();
+
         match self.decide(leases) {
             OrderedPopDecision::Next(_) => {}
             // Another consumer holds this ordered queue, so there is nothing to read.
@@ -1084,7 +1105,9 @@ impl<'a> PopResultBuilder<'a> {
             // does.
             OrderedPopDecision::Redeliver(_) => return MemoryReadOutcome::NeedsDisk,
         }
-        if next_offset == queue.max_offset() {
+
+        let is_caught_up = next_offset == queue.max_offset();
+        if is_caught_up {
             return MemoryReadOutcome::Done;
         }
 
@@ -1165,6 +1188,7 @@ impl<'a> PopResultBuilder<'a> {
             .map_while(Result::ok)
             .map(|record| leases::queue_offset_in(queue.topic(), &record))
             .collect();
+
         let ordered_pop_info = self.ordered_batch_info();
 
         let remaining = (queue.max_offset() - next_offset).max(0);
@@ -1188,6 +1212,7 @@ impl<'a> PopResultBuilder<'a> {
             return;
         }
 
+        // Prepare the lease, without applying it yet.
         let lease_period = (self.pop_time, self.invisible_until_ms());
         let Some(change) = queue_leases.prepare_lease(
             &message_offsets,
@@ -1200,6 +1225,7 @@ impl<'a> PopResultBuilder<'a> {
             return;
         };
 
+        // Collect the lease for the log and for `finish`, and add the batch to the result.
         let group = &*self.request.group;
         let topic = self.request.topic.name();
         self.lease_encoder.push(group, topic, queue_id, &change);
@@ -1251,6 +1277,8 @@ impl<'a> PopResultBuilder<'a> {
             }
         }
 
+        // If nothing was popped, ask for another attempt when memory was lacking, or when some
+        // messages have not been scanned yet.
         if self.batches.is_empty() {
             return if let Some(bytes) = self.memory_denied_bytes {
                 PopAttemptOutcome::NeedsMemory(bytes)
@@ -1411,6 +1439,7 @@ fn queue_has_message(
     leases: Option<&QueuePopLeases>,
     now: i64,
 ) -> bool {
+    // Loading a cold queue would block, so such a queue counts as having no message.
     if topic.is_queue_cold(&broker.store, id) {
         return false;
     }

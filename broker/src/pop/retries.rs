@@ -300,6 +300,9 @@ fn migrate_to_pull(
     let Some(source) = broker.metadata.topics.get(&source_name) else {
         return false;
     };
+
+    // Different pairs of a group and a topic can yield the same name, so the retry topic may belong
+    // to another group.
     if !broker.metadata.owns_pop_retry_topic(&source_name, group) {
         return false;
     }
@@ -464,9 +467,9 @@ fn move_queue_messages(
     let source_name = source.name();
     let (min_offset, max_offset) = store.offset_range(source_name, queue_id).ok()?;
 
-    // End any pending offset reset. It would keep `advance` from committing, so the same messages
-    // would be moved again and again. The reset is not lost, because its target is already the
-    // committed offset.
+    // If the move starts at the committed offset, end any pending offset reset. The reset would
+    // keep `advance` from committing, so the same messages would be moved again and again. The
+    // reset is not lost, because its target is already the committed offset.
     if start_offset.is_none() {
         offsets.take_reset(group, source_name, queue_id);
     }

@@ -281,7 +281,8 @@ impl PopReviveService {
             return false;
         };
 
-        if self.reconcile_with_queues(&mut loader).is_none() {
+        let has_read_failed = self.reconcile_with_queues(&mut loader).is_none();
+        if has_read_failed {
             return false;
         }
 
@@ -341,14 +342,11 @@ impl PopReviveService {
     fn replay_records(&self, loader: &mut PopLeaseTableLoader, offsets: Range<i64>) -> Option<i64> {
         let store = &self.state.store;
 
-        // A lease record is always written after the messages that it leases. So if even the oldest
-        // stored message of a queue lies after the record in the log, the leased messages are gone:
-        // retention has removed them, or their topic was deleted. `applies_to` below skips such
-        // leases.
         let mut oldest_messages = OldestMessagePositions::new(&self.state);
 
         let mut next_offset = offsets.start;
         while next_offset < offsets.end && !self.is_stopped() {
+            // Read the next chunk of lease records.
             let units = store
                 .query_consume_queue(LEASE_TOPIC, 0, next_offset, RECORDS_PER_READ)
                 .ok()?;
@@ -367,13 +365,7 @@ impl PopReviveService {
             let byte_ranges = store.read_records(&locations, &mut bytes).ok()?;
 
             for range in byte_ranges.into_iter().flatten() {
-                let is_readable = MessageRecordView::parse(&bytes[range]).is_ok_and(|record| {
-                    let applies_to = |group: &str, topic: &str, queue: PopQueueId| {
-                        let oldest_message = oldest_messages.position(group, topic, queue);
-                        oldest_message.is_some_and(|position| position < record.physical_offset)
-                    };
-                    loader.apply_record(record.body, applies_to).is_ok()
-                });
+                let is_readable = Self::replay_record(loader, &bytes[range], &mut oldest_messages);
                 if !is_readable {
                     tracing::warn!(
                         "a record of leases cannot be read; its messages may be delivered twice"
@@ -385,6 +377,27 @@ impl PopReviveService {
         // Fail if `oldest_messages` could not read a queue. Such a queue has looked empty, so its
         // leases may have been skipped wrongly.
         (!oldest_messages.has_failed_read).then_some(next_offset)
+    }
+
+    /// Replays the lease record in `bytes` into `loader`, but skips the leases whose messages are
+    /// gone. Returns false if the record cannot be decoded.
+    fn replay_record(
+        loader: &mut PopLeaseTableLoader,
+        bytes: &[u8],
+        oldest_messages: &mut OldestMessagePositions<'_>,
+    ) -> bool {
+        let Ok(record) = MessageRecordView::parse(bytes) else {
+            return false;
+        };
+
+        // A lease record is always written after the messages that it leases. So if even the oldest
+        // stored message of a queue lies after the record in the log, the leased messages are gone:
+        // retention has removed them, or their topic was deleted.
+        let applies_to = |group: &str, topic: &str, queue: PopQueueId| {
+            let oldest_message = oldest_messages.position(group, topic, queue);
+            oldest_message.is_some_and(|position| position < record.physical_offset)
+        };
+        loader.apply_record(record.body, applies_to).is_ok()
     }
 
     /// Redelivers the popped messages whose lease (invisible time) has expired, by copying them to
@@ -568,10 +581,11 @@ impl PopReviveService {
             ..
         } = &*self.state;
 
+        let durable_end = store.flushed_offset().min(store.confirm_offset());
+
         // Read the end of the lease topic before `commit_and_prune` counts the leased batches. The
         // count may miss a lease that is granted meanwhile. Such a lease is then recorded after
         // `lease_topic_end`, so a replay that starts at `lease_topic_end` still includes it.
-        let durable_end = store.flushed_offset().min(store.confirm_offset());
         let lease_topic_end = store.max_offset(LEASE_TOPIC, 0);
         let log_end = store.appended_offset();
         let batch_counts = self.commit_and_prune();
@@ -597,6 +611,7 @@ impl PopReviveService {
             return;
         }
 
+        // Propose a new offset if the records are obsolete, or if it is worth making them obsolete.
         let batch_count = i64::try_from(leased_batches).unwrap_or(i64::MAX);
         let summary_threshold = SUMMARY_AFTER.max(batch_count.saturating_mul(4));
         if leased_batches == 0 {
@@ -679,6 +694,7 @@ impl PopReviveService {
 
             let mut encoder = PopLeaseRecordEncoder::default();
 
+            // Append a record whenever it has reached `SUMMARY_BYTES`, and another with the rest.
             for (queue_id, leases) in &lease_queues.queues {
                 for change in leases.snapshot_changes() {
                     encoder.push(&topic_leases.group, &topic_leases.topic, *queue_id, &change);
@@ -903,11 +919,13 @@ impl ExpiredPopReviver<'_> {
         if messages.is_empty() {
             return Ok(());
         }
+
         let size_of_copy =
             |copy: &BrokerProducedMessage<'_>| copy.body.len() + copy.properties.len();
         let copied_bytes = messages.iter().map(size_of_copy).sum();
-        messages.push(internal_message(broker, &lease_topic, encoder.body()));
 
+        // Append the copies, followed by the record with their releases.
+        messages.push(internal_message(broker, &lease_topic, encoder.body()));
         let appended = match append_inner(broker, &messages) {
             Ok(appended) => appended,
             Err(
@@ -937,13 +955,14 @@ impl ExpiredPopReviver<'_> {
         }
         drop(lease_queues);
 
+        // Wait until the copies are written, and only then request their flush. A flush covers only
+        // what is already written, and another thread may be doing the write.
         if !broker.wait_written(appended.end_phy_offset, ack_epoch) {
             return Err(PutError::Busy("the log was not written in time"));
         }
-        // A flush covers only what is already written, and another thread may have been doing the
-        // write. So the flush is requested only after the wait above.
         broker.store.request_flush();
 
+        // Count each copy in the statistics of its topic, and wake the group's waiting consumers.
         let stats = &broker.node.stats;
         for target in used_targets {
             let message_count = 1;

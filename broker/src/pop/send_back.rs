@@ -120,6 +120,7 @@ pub(crate) fn send_back(
         return Ok(());
     }
 
+    // The retry topic must be writable, even if the copy turns out to be a dead letter.
     let retry_topic_name = format!("{RETRY_GROUP_TOPIC_PREFIX}{group_name}");
     let retry_topic = find_or_create_group_topic(
         broker,
@@ -150,24 +151,20 @@ pub(crate) fn send_back(
     };
 
     // The message becomes a dead letter if it has used up its retries, or if the consumer requests
-    // a negative delay level. A dead letter is stored without a delay. A retry gets the requested
-    // level. A requested level of 0 leaves the choice to the broker, which raises the level with
-    // each retry.
+    // a negative delay level. A dead letter is stored without a delay.
     let max_reconsume_times = request.max_reconsume_times.unwrap_or(group.retry_max_times);
     let requested_level = request.delay_level;
     let is_dead_letter = record.reconsume_times >= max_reconsume_times || requested_level < 0;
     let delay_level = if is_dead_letter {
         0
-    } else if requested_level == 0 {
-        FIRST_RETRY_LEVEL.saturating_add(record.reconsume_times)
     } else {
-        requested_level
+        retry_delay_level(requested_level, record.reconsume_times)
     };
     let properties = retry_properties(&record, delay_level);
 
     if let Some(quota) = principal.quota() {
-        let bytes = record.body.len() + properties.len();
-        quota.charge_retry(bytes, broker.node.clock.monotonic());
+        let copy_bytes = record.body.len() + properties.len();
+        quota.charge_retry(copy_bytes, broker.node.clock.monotonic());
     }
 
     // A read-only broker group may be about to be removed. The removal waits until the group's
@@ -193,7 +190,7 @@ pub(crate) fn send_back(
         }
     }
 
-    // Store the copy on this broker.
+    // The copy stays on this broker, so choose its topic and queue.
     let (target_topic, queue_count) = if is_dead_letter {
         let name = format!("{DLQ_GROUP_TOPIC_PREFIX}{group_name}");
         let dead_letter_topic =
@@ -203,16 +200,7 @@ pub(crate) fn send_back(
         let writable_queues = retry_topic.config.write_queue_nums.max(1);
         (retry_topic, group.retry_queue_nums.min(writable_queues))
     };
-    if !target_topic.is_registered() {
-        // A topic that is not registered with the name servers yet may be new. Write its metadata
-        // to the state log before storing its first message, or the broker would not know the topic
-        // after a crash.
-        broker
-            .state_log
-            .flush_metadata()
-            .map_err(|error| RequestError::system_error(error.to_string()))?;
-    }
-
+    flush_metadata_if_unregistered(broker, &target_topic)?;
     let queue_id = fastrand::i32(0..queue_count.max(1));
 
     let message = BrokerProducedMessage {
@@ -230,26 +218,59 @@ pub(crate) fn send_back(
 
     let appended_bytes = store_durably(broker, &message)?;
     count_delay_level_share(broker, principal, &message);
+    record_send_back_stats(broker, group_name, &message, appended_bytes);
+    Ok(())
+}
 
-    // Update the statistics. A delayed retry is stored in the schedule topic until it is due, so it
-    // counts as a message of that topic.
+/// Returns the delay level of a retry. A `requested_level` of 0 leaves the choice to the broker,
+/// which raises the level with each retry.
+fn retry_delay_level(requested_level: i32, reconsume_times: i32) -> i32 {
+    if requested_level == 0 {
+        FIRST_RETRY_LEVEL.saturating_add(reconsume_times)
+    } else {
+        requested_level
+    }
+}
+
+/// Writes the pending metadata to the state log if `topic` is not registered with the name servers
+/// yet. Such a topic may be new. Its metadata must be stored before its first message, or the
+/// broker would not know the topic after a crash.
+fn flush_metadata_if_unregistered(broker: &BrokerState, topic: &Topic) -> Result<(), RequestError> {
+    if !topic.is_registered() {
+        broker
+            .state_log
+            .flush_metadata()
+            .map_err(|error| RequestError::system_error(error.to_string()))?;
+    }
+    Ok(())
+}
+
+/// Counts `copy`, the stored copy of a message that a consumer has sent back, in the statistics.
+fn record_send_back_stats(
+    broker: &BrokerState,
+    group_name: &str,
+    copy: &BrokerProducedMessage<'_>,
+    appended_bytes: u64,
+) {
+    // A delayed retry is stored in the schedule topic until it is due, so it counts as a message of
+    // that topic.
     let stats = &broker.node.stats;
-    let stored_topic = if delay_level > 0 {
+    let stored_topic = if copy.delay_level > 0 {
         SCHEDULE_TOPIC
     } else {
-        target_topic.name()
+        copy.topic.name()
     };
     let message_count = 1;
     stats.put(&stats.topic(stored_topic), message_count, appended_bytes);
 
     // Count the send-back for the original topic, but only if that topic exists. A client can put
     // any text into `RETRY_TOPIC`, and arbitrary text must not become a key of the statistics.
-    let claimed_topic = find_property(&properties, property::RETRY_TOPIC).unwrap_or_default();
+    let claimed_topic =
+        find_property(copy.properties.as_bytes(), property::RETRY_TOPIC).unwrap_or_default();
     let claimed_name = String::from_utf8_lossy(claimed_topic);
     if let Some(original_topic) = broker.metadata.topics.get(&claimed_name) {
         stats.record_send_back(original_topic.name(), group_name);
     }
-    Ok(())
 }
 
 /// Counts a retry toward an ordinary user's share of the messages with a delay level. The retry is

@@ -272,8 +272,9 @@ impl SingleQueuePopContext<'_, '_> {
         let room = self.result_builder.request.max_count.min(MAX_BATCH)
             - self.result_builder.message_count;
 
+        // Stop when the response is full. The remaining messages keep their leases, and are
+        // redelivered before any new message.
         for &(offset, reconsume_times) in messages.iter().take(room) {
-            // The remaining messages keep their leases, and are redelivered before any new message.
             if self.result_builder.is_full() {
                 break;
             }
@@ -292,6 +293,7 @@ impl SingleQueuePopContext<'_, '_> {
         // overtake an unacknowledged one.
         let have_all_redeliveries_fit = messages.len() < room && !self.result_builder.is_full();
         let may_fill = !self.is_lite() && have_all_redeliveries_fit;
+
         // If the new messages cannot be read, deliver the redeliveries alone.
         if may_fill && self.read_next(draft).is_ok() {
             // The new messages have a reconsume count of 0.
@@ -325,6 +327,7 @@ impl SingleQueuePopContext<'_, '_> {
             queue_leases.remove_lease(*offset);
         }
 
+        // Prepare the lease, without applying it yet.
         let order_info = request
             .order_attempt_id
             .clone()
@@ -369,8 +372,8 @@ impl SingleQueuePopContext<'_, '_> {
         queue_leases.apply(&change);
         broker.pop_leases.schedule_expiry(invisible_until);
 
-        // Report the progress: the pull offset for statistics, and the remaining backlog for the
-        // consumer.
+        // Except for a lite topic, report the progress: the pull offset for statistics, and the
+        // remaining backlog for the consumer.
         if !is_lite {
             let offsets = &broker.metadata.offsets;
             let stored_topic = self.stored_topic;
@@ -379,6 +382,7 @@ impl SingleQueuePopContext<'_, '_> {
                 (broker.store.max_offset(stored_topic, queue.id) - draft.next_offset).max(0);
         }
 
+        // Add the batch to the result, which adopts the pop time of the batch.
         result_builder.pop_time = batch_id.pop_time;
         result_builder.message_count += draft.offsets.len();
         result_builder.batches.push(PoppedQueueBatch {

@@ -571,11 +571,13 @@ pub(super) fn check(
 
     let group_exists = |name: &str| broker.metadata.groups.find(name).is_some();
     let required = needs.required_permissions(authorizer, &group_exists, request);
+
     // Requests about users and their permissions name a user instead of a resource.
     let target_user = request.ext("username").or(request.ext("subject"));
     let describe_target = || target_user.map_or_else(|| names_of(&required.resources), quoted);
     principal.check(request.code, || required.clone(), describe_target)?;
 
+    // The request is allowed. Audit it if it is administrative.
     if needs.is_administrative() {
         let target_names: Vec<&str> = required
             .resources
@@ -595,6 +597,7 @@ pub(super) fn check(
             &authorization_result,
         );
 
+        // The record counts toward the sender's audit delay, unless the sender is an administrator.
         if let Some(user) = principal.user_name()
             && !principal.is_administrator()
         {

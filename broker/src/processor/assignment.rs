@@ -58,10 +58,14 @@ fn assignment_response(
 ) -> RequestHandlerResult {
     let config = broker.node.config();
     let mode_setting = request_mode(broker, &query.topic, &query.consumer_group);
+
+    // The response is an empty JSON object if the topic is unknown.
     let Some(queues) = readable_queues(broker, &query.topic, route) else {
         return ok_text("{}".to_owned());
     };
 
+    // Choose the consumer's queues. The response is also empty if the queues cannot be divided,
+    // because the group has no members here or the allocation strategy is unknown.
     let gets_all_queues =
         query.message_model == MessageModel::Broadcasting || !config.server_load_balancer_enable;
     let assigned_queues = if gets_all_queues {

@@ -351,6 +351,8 @@ fn queue_time_span(
     queue_id: i32,
 ) -> Result<QueueTimeSpan, RequestError> {
     let store = &broker.store;
+
+    // The store time is -1 if there is no message at the offset.
     let store_time_at = |offset| {
         let time = store.store_time_at(topic_name, queue_id, offset);
         time.map(|time| time.unwrap_or(-1))
@@ -373,6 +375,9 @@ fn queue_time_span(
         .unwrap_or(0);
     let backlog = scanner.scan((topic_name, queue_id), filter, committed_offset..max_offset)?;
     let next_offset = backlog.first_offset;
+
+    // `consume_time` is the store time of the last consumed message, or of the oldest message if
+    // none was consumed. `unconsumed_age_ms` is the age of the next message to consume.
     let consume_time = if next_offset > 0 {
         store_time_at(next_offset - 1)?
     } else {

@@ -184,11 +184,15 @@ impl RequestDispatcher {
         let principal =
             access::authenticate(authorizer, connection, &mut local.principal, request)?;
 
+        // Count the connection toward its user's share of connections. `protect` returns false if
+        // the connection would bypass that share.
         let shares = &self.broker_context.connection_shares;
         if !shares.protect(connection, &principal, &mut local.connection_claim) {
             connection.close();
             return Err(busy());
         }
+
+        // From now on, the connection uses its user's memory budget.
         if let Some(memory) = principal.user_memory(&self.broker_context.state) {
             connection.set_user_memory(memory);
         }
@@ -342,11 +346,14 @@ impl RequestDispatcher {
                     .and_then(|pull| {
                         quotas::serve_pull(broker, connection_and_permits, principal, pull, out)
                     });
+
+                // A pull that has failed only because its queue is cold is deferred until the queue
+                // is loaded.
                 if let Err(error) = result
-                    && let Err(error) =
+                    && let Err(refusal) =
                         queue_load::defer_if_cold(broker, connection, principal, local, error)
                 {
-                    error.write(request, out);
+                    refusal.write(request, out);
                 }
             }
             // As in Apache's broker, the VIP port (`listenPort - 2`) serves no pulls.
@@ -380,6 +387,8 @@ impl RequestDispatcher {
     ) {
         let context = &self.broker_context;
         let broker = &context.state;
+
+        // Slow down an ordinary user whose requests write to the audit log too fast.
         if let Some(user) = principal.ordinary_user()
             && let Some(delay) =
                 access::audit_delay(broker, user, routes::needs(request.header.code))
@@ -516,7 +525,9 @@ fn dispatch(
     // the response is sent.
     let ack_level = metadata_ack_level(broker, route);
 
+    // `strip_namespace` removes the client's namespace from the names in a response.
     let strip_namespace = namespace::response_translator(request);
+
     let sender = (connection, principal);
     match route.handler {
         RequestCodeHandler::Inline(serve) => {
@@ -535,6 +546,7 @@ fn dispatch(
                 strip_namespace(serve(&state, r))
             });
         }
+        // Such a handler runs inline unless it may need the disk. The next arm handles that case.
         RequestCodeHandler::InlineUnlessCold(serve)
             if !consumer_manage::may_read_offsets_from_disk(broker, &command) =>
         {
@@ -708,9 +720,13 @@ fn serve_blocking(
         return refuse_as_busy();
     };
 
-    let client_connection = Arc::clone(connection);
+    // Only a send-back that waits for a quota gets a key. `job` takes `command`, so build the key
+    // first.
     let send_back_key =
         waits_for_quota.then(|| SendBackKey::new(connection.id(), principal.user_name(), &command));
+
+    // `job` serves the request and sends the reply. It runs on a pool thread.
+    let client_connection = Arc::clone(connection);
     let job = move || {
         let response = within_budget(&client_connection, route, serve(&command));
         drop(reservation);
@@ -759,6 +775,8 @@ fn serve_within_retry_quota(
     key: SendBackKey,
     send_back: WaitingSendBack,
 ) {
+    // If this send-back replaces a waiting one, the earlier request's task will serve it, so no new
+    // task is needed.
     if let Some(replaced) = context.waiting_send_backs.insert(key.clone(), send_back) {
         return (replaced.refuse)();
     }
@@ -780,6 +798,7 @@ fn serve_within_retry_quota(
             return;
         }
 
+        // The job holds `turn`, so that the next send-back waits until this one is served.
         let pool = &broker.pools.admin_requests;
         let is_accepted = pool.run_for(principal.user_name(), move || {
             let _turn = turn;

@@ -130,6 +130,7 @@ pub(super) fn pop(
                 .reply_to(request)
                 .encode(out);
         }
+        // The pop has to wait or needs more attempts, so a separate task completes it.
         PopAttemptOutcome::NoMessages
         | PopAttemptOutcome::TryAgain
         | PopAttemptOutcome::MoreQueues(_)
@@ -566,16 +567,20 @@ pub(super) fn change_leases(
     let lease_request = match read_lease_request(broker, principal, request) {
         Ok(lease_request) => lease_request,
         Err(error) => {
-            if let Err(error) =
+            // A request that has failed only because its queue is cold is deferred until the queue
+            // is loaded.
+            if let Err(refusal) =
                 queue_load::defer_if_cold(broker, connection, principal, local, error)
             {
-                super::respond_inline(&lease_refusal(code, error).reply_to(request), out);
+                super::respond_inline(&lease_refusal(code, refusal).reply_to(request), out);
             }
             return;
         }
     };
 
     let reply_context = DeferredResponseContext::of(request);
+
+    // In the usual case, the leases are loaded and can be changed at once.
     if broker.pop_leases.is_loaded() {
         local
             .lease_changes

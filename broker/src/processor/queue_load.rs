@@ -74,6 +74,8 @@ pub(super) fn defer_if_cold(
     let (end_sender, end_signal) = oneshot::channel();
     connection.defer_request_until(end_signal, max_pause);
 
+    // Load the queue in the background. Dropping `end_sender` fires `end_signal`, which ends the
+    // pause.
     let broker = Arc::clone(broker);
     let user = principal.user_name().cloned();
     runtime::task::spawn(async move {

@@ -205,6 +205,7 @@ pub(crate) async fn get_consumer_status(
         )));
     };
 
+    // Select the members to ask. The group may be large, so do that on a thread pool.
     let selected_client_id = request.text_or_blank("clientAddr").to_owned();
     let select_members = move |_: &Arc<BrokerState>| {
         let mut members = consumer_group.members();
@@ -216,6 +217,8 @@ pub(crate) async fn get_consumer_status(
     let user = principal.user_name();
     let members = run_on(&broker.pools.table_scans, &broker, user, select_members).await?;
 
+    // Reserve the memory for all queries. The query tasks share the reservation, so it is released
+    // only after all of them have ended.
     let pool = &principal.memory(&broker).decoded_requests;
     let query_bytes = members.len() * STATUS_QUERY_BYTES;
     let query_memory = Arc::new(pool.try_reserve(query_bytes).ok_or_else(busy)?);

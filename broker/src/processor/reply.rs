@@ -72,9 +72,9 @@ pub(crate) async fn send_reply_message(
         ));
     };
 
-    // A forwarded reply is neither charged to the quotas nor stored here, because the master that
-    // has forwarded it does both. But a client could forge the `FORWARDED` field, so the field
-    // counts only if `may_be_forwarded` trusts the sender.
+    // The *first master* is the one that has received the reply from the consumer. Only that master
+    // charges the reply to the quotas and stores it. A client could forge the `FORWARDED` field, so
+    // the field counts only if `may_be_forwarded` trusts the sender.
     let is_forwarded = request.ext(FORWARDED).is_some();
     let is_first_master = !(is_forwarded && principal.may_be_forwarded());
     if is_first_master {
@@ -84,7 +84,8 @@ pub(crate) async fn send_reply_message(
         wait_for_send_quota(&broker, &principal, &topic, bytes).await?;
     }
 
-    // The reply must be stored even if the push fails, so `push_result` is checked only at the end.
+    // Push the reply to the producer. The reply must be stored even if the push fails, so
+    // `push_result` is checked only at the end.
     let push_result = deliver(
         &broker,
         &principal,
@@ -102,6 +103,7 @@ pub(crate) async fn send_reply_message(
         ..SendMessageResponseHeader::default()
     };
 
+    // Store the reply. A failure to store it does not fail the request.
     if broker.node.config().store_reply_message_enable && is_first_master {
         load_topic(&broker, principal.user_name(), &topic).await;
 
@@ -323,6 +325,8 @@ fn store_reply(
     reply_header: &SendMessageRequestHeader,
     request: &RemotingCommand,
 ) -> Option<(MessageId, i64)> {
+    // Translate the reply to an ordinary send. The caller has already waited for the send quota, so
+    // the throttle mode is `Resumed`.
     let mut header = SendHeader::default();
     header.topic = reply_header.topic.as_str().into();
     header.queue_id = reply_header.queue_id;

@@ -51,6 +51,8 @@ pub(super) fn send(
     request: &RemotingRequestView<'_>,
     out: &mut BytesMut,
 ) {
+    // While the sender must wait for replication, its sends are *paced*: `local.pacing` decides
+    // whether this send is retried after a pause, refused, or served anyway.
     let config = local.config.get_or_insert_with(|| broker.node.config());
     if must_wait_for_replication(broker, config, principal) {
         let is_oneway = request.header.is_oneway();
@@ -59,6 +61,8 @@ pub(super) fn send(
             .step(request.frame_len, is_oneway, Instant::now())
         {
             PacingStep::Pause(pause) => {
+                // If an earlier attempt has charged the send to its quotas, the retry must not
+                // charge it again.
                 local.throttled_sends.keep_charge_if_charged();
                 return connection.defer_request(pause);
             }
@@ -92,8 +96,10 @@ pub(super) fn send(
         topics: &topic_table,
     };
 
-    // A send to a static topic names a logical queue. The message is stored in the physical queue,
-    // but the response must name the logical one.
+    // Parse, authorize and append the send.
+    //
+    // A send to a static topic names a logical queue. `translate_send` puts the physical queue into
+    // `header`. The response must name the logical queue, so keep it in `logical_queue`.
     let mut logical_queue = None;
     let result = SendHeader::parse(&request.header)
         .map_err(|error| SendNotAppendedReason::Refused(RequestError::from(error)))
@@ -119,6 +125,7 @@ pub(super) fn send(
             appender.put(&mut local.put_buffers, &send_request)
         });
 
+    // Queue the response, defer the request, or refuse it.
     let mut has_created_topic = false;
     match result {
         Ok(mut stored) => {
@@ -135,6 +142,7 @@ pub(super) fn send(
             return local.throttled_sends.defer(connection, request, delay);
         }
         Err(SendNotAppendedReason::Refused(error)) => {
+            // If the only obstacle is a cold queue, load that queue instead of refusing the send.
             let Err(refusal) =
                 queue_load::defer_if_cold(broker, connection, principal, local, error)
             else {
@@ -155,9 +163,9 @@ pub(super) fn send(
         }
     }
 
+    // Put the configuration and the topic table back into `local`. But if this send has created a
+    // topic, the table lacks that topic, so let the next request take a new snapshot.
     local.config = Some(config);
-    // If this send created a topic, the cached topic table lacks that topic. The next request must
-    // then take a new snapshot of the table.
     if !has_created_topic {
         local.topics = Some(topic_table);
     }

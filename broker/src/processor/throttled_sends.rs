@@ -223,15 +223,15 @@ impl ThrottledSends {
         let Some(topic) = blocked_topic else {
             // No earlier send is in the way, so serve the request now.
             //
-            // The request may be a send that is served for the second time. That happens if the
-            // first attempt counted the send against its quota, but found no room to queue it.
-            // `defer` has then paused the connection and set `is_charged`, so that the second
-            // attempt does not count the send again. Clear the flag afterwards, because the next
-            // send must be counted. The flag stays set only if this request has been deferred
-            // again, which `keeps_charge` indicates.
+            // `is_charged` is set if an earlier attempt has counted this send against its quota,
+            // but found no room to queue it. The flag keeps this attempt from counting the send
+            // again.
             let was_charged = throttled_sends.current_send.is_charged;
             throttled_sends.current_send.keeps_charge = false;
             dispatcher.serve(connection, local, request, out);
+
+            // Clear the flag, because the next send must be counted. But keep it if this send has
+            // been deferred again, which `keeps_charge` indicates.
             if was_charged && !local.throttled_sends.current_send.keeps_charge {
                 local.throttled_sends.current_send.is_charged = false;
             }

@@ -186,10 +186,13 @@ pub(crate) fn serve(
     job: ValidatedPullRequest,
     out: &mut BytesMut,
 ) {
-    match try_from_memory(broker, connection, job, out, true) {
+    let may_wait = true;
+    match try_from_memory(broker, connection, job, out, may_wait) {
         PullAttemptOutcome::Answered => {}
         PullAttemptOutcome::MustBlock(job) => read_cold(broker, connection, job),
         PullAttemptOutcome::Wait(mut job) => {
+            // There are no messages yet, so suspend the pull, unless its quotas allow no further
+            // waiting poll.
             if let Err(exceeded) = job.admit_waiting() {
                 let refusal = RemotingCommand::from(RequestError::from(exceeded));
                 return refusal.reply_to(&job.reply_key()).encode(out);
@@ -198,6 +201,7 @@ pub(crate) fn serve(
             let timeout = job.suspend_timeout.unwrap_or_default();
             let deadline = Instant::now() + timeout;
             let max_pulls = usize::try_from(broker.node.config().max_long_polls).unwrap_or(0);
+
             // The limit for each user applies only to ordinary users. They are the only users with
             // a share of the memory, so `user_memory` identifies them.
             let user_cap = match job.user_memory {
@@ -205,10 +209,11 @@ pub(crate) fn serve(
                 None => usize::MAX,
             };
 
+            // `hold` hands the job back if it has not suspended the pull.
             let polls = &broker.suspended_polls;
             if let Some(job) = polls.hold(connection, job, deadline, max_pulls, user_cap) {
-                // The pull was not suspended, because a message arrived meanwhile, the connection
-                // is closed, or too many pulls are waiting. Try once more, without waiting.
+                // A message has arrived meanwhile, the connection is closed, or too many pulls are
+                // waiting. Try once more, without waiting.
                 if let PullAttemptOutcome::MustBlock(job) =
                     try_from_memory(broker, connection, job, out, false)
                 {
@@ -708,11 +713,10 @@ fn verdict(
             broker.metadata_sync.is_master_reachable(),
             broker.node.config().offset_check_in_slave,
         ),
-        // If the consumer's offset is past the end of the queue, the verdict would move the
-        // consumer back. But the offset may be right, even though this broker is not a slave. The
-        // consumer may have read from a new master that has replaced this broker, or from a
-        // follower that makes messages visible sooner. To keep the offset, respond like a slave
-        // that cannot reach its master.
+        // The verdict would move the consumer back, because its offset is past the end of the
+        // queue. But the consumer may have got that offset elsewhere: from a new master that has
+        // replaced this broker, or from a follower that makes messages visible sooner. To keep the
+        // offset, respond like a slave that cannot reach its master.
         _ if verdict.next_begin_offset < job.queue_offset
             && may_have_read_elsewhere(broker, job) =>
         {

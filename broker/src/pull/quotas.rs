@@ -57,6 +57,7 @@ pub(crate) fn serve_pull(
     job.admit_waiting()?;
     job.suspend_timeout = job.suspend_timeout.and_then(|time| time.checked_sub(delay));
 
+    // Serve the pull from a separate task after the delay.
     let event_loop = &broker.event_loop;
     let time_share = principal.memory(broker).time_share;
     let broker = Arc::clone(broker);

@@ -112,6 +112,7 @@ pub(crate) fn check(
         .offsets
         .check_room(config, group, &header.topic)?;
     broker.admit_offsets(config, user, group, &header.topic)?;
+
     let filter = subscription(broker, connection, header, config)?;
     let queue = open_queue(broker, &topic, queue_id)?;
 
@@ -138,6 +139,7 @@ pub(crate) fn check(
     }
 
     let suspend_timeout = suspend_timeout(broker, config, header, &filter);
+
     // The response suggests the broker for the next pull: one id for a consumer that is far behind,
     // and one for any other consumer.
     let suggested_broker_ids = if config.slave_read_enable {

@@ -174,6 +174,9 @@ impl LogRepair {
             .iter()
             .map(|address| self.fetch_copy(address, &plan))
             .collect();
+
+        // A member may still have an intact copy if it is missing from the list, or if asking it
+        // was inconclusive.
         let mut may_have_copy = !members.is_complete;
         while let Some(copy) = copies.next().await {
             let outcome = match copy {
@@ -291,6 +294,9 @@ impl LogRepair {
     async fn other_members_with_fixed_roles(&self) -> OtherMembers {
         let broker = &self.broker;
         let config = broker.node.config();
+
+        // `registered` is `None` if no name server answers. If no name servers are configured, no
+        // answer is missing, so the result is an empty list.
         let registered = if config.namesrv_addr.is_empty() {
             Some(Default::default())
         } else {
@@ -315,6 +321,8 @@ impl LogRepair {
             .saturating_sub(1)
             .max(usize::from(config.broker_role != BrokerRole::AsyncMaster))
             .max(broker.replicas.recent_slave_count());
+
+        // For each member, prefer the address that it has for other brokers, if that is known.
         OtherMembers {
             is_complete: has_name_server_answered && client_addresses.len() >= expected_count,
             addresses: client_addresses

@@ -50,7 +50,7 @@ use crate::append::properties::{
     strip_broker_properties, tags_code, was_half_message,
 };
 use crate::authorization::{
-    AccessControlledRequest, AclResources, Authorized, names_of, publish_resource,
+    AccessControlledRequest, AclResources, Authorized, Principal, names_of, publish_resource,
     required_permissions,
 };
 use crate::cold_queues::require_loaded;
@@ -229,6 +229,9 @@ impl<'a> MessageAppender<'a> {
         request: &Authorized<ProducerSendRequest<'_>>,
     ) -> Result<AppendedMessage<'a>, SendNotAppendedReason> {
         let (topic, queue_id) = self.check(scratch, request)?;
+
+        // While many sends wait for their response or for replication, a send counts toward its
+        // user's share of that backlog. Check for room now, and count the send after the append.
         let backlogged_send = BackloggedSend::of(self.broker, self.config, request.principal());
         if backlogged_send
             .as_ref()
@@ -240,6 +243,7 @@ impl<'a> MessageAppender<'a> {
         quotas::admit_send(self.broker, request, &topic)?;
         let was_topic_registered = topic.is_registered();
 
+        // Appending a large batch takes long, so it runs as blocking work.
         let mut stored = if !request.is_batch {
             self.put_one(scratch, request, topic, queue_id)?
         } else if request.body.len() <= LARGE_BATCH_BYTES {
@@ -252,8 +256,9 @@ impl<'a> MessageAppender<'a> {
             send.count(&stored.appended, stored.ack_level, request.in_flight_bytes);
         }
 
-        // Also check the topic in which the message was stored. That topic differs from the
-        // requested topic if a retried message went to the dead-letter topic.
+        // The response must wait for the name servers unless they know both the requested topic and
+        // the topic in which the message was stored. The two differ if the message went to the
+        // dead-letter topic.
         stored.was_topic_known_to_namesrv = was_topic_registered && stored.topic.is_registered();
         Ok(stored)
     }
@@ -343,10 +348,7 @@ impl<'a> MessageAppender<'a> {
     ) -> Result<AppendedMessage<'a>, RequestError> {
         let header = request.header;
 
-        // Copy the properties to the scratch buffer, and scan them. `scanned` holds flags such as
-        // `has_invalid_delay`, and the byte ranges of the tags, the keys and the unique key.
-        // Messages whose properties are laid out alike share a `layout_id`, which is the key of the
-        // scan cache.
+        // Copy the properties to the scratch buffer.
         let properties = &mut scratch.properties;
         properties.clear();
         let layout_id = header.append_properties(properties);
@@ -354,6 +356,10 @@ impl<'a> MessageAppender<'a> {
             return Err(self.too_large());
         }
         close_properties(properties);
+
+        // Scan and check the properties. `scanned` holds flags such as `has_invalid_delay`, and the
+        // byte ranges of the tags, the keys and the unique key. The scan is cached under
+        // `layout_id`, which is shared by messages whose properties are laid out alike.
         let mut scanned = scratch.scan_cache.scan(layout_id, properties);
         if scanned.has_invalid_delay {
             return Err(invalid_delay());
@@ -365,17 +371,11 @@ impl<'a> MessageAppender<'a> {
         // Choose the topic and the queue to which the message is finally delivered.
         let dead_letter_topic = self.dead_letter_topic_for(request)?;
         let is_dead_letter = dead_letter_topic.is_some();
-        let (topic, queue_id) = if let Some(dead_letter_topic) = dead_letter_topic {
-            // A dead-letter topic receives all messages in queue 0.
-            (ResolvedTopic::Made(dead_letter_topic), 0)
-        } else if let Some(priority) = scanned.priority {
-            // The priority of a message is used as its queue id, and overrides the queue that the
-            // client chose (as in upstream 5.4 and newer).
-            let highest_queue_id = topic.config.write_queue_nums - 1;
-            (topic, priority.min(highest_queue_id).max(0))
-        } else {
-            (topic, queue_id)
-        };
+        let (topic, queue_id) =
+            Self::choose_destination(topic, queue_id, dead_letter_topic, scanned.priority);
+
+        // Decide whether the message has to wait for its delivery: as a half message, for a delay
+        // level, or for a timer.
         let handling = self.choose_handling(header, &scanned, properties, is_dead_letter)?;
         let MessageHandling {
             is_half_message,
@@ -395,33 +395,13 @@ impl<'a> MessageAppender<'a> {
         if (scanned.is_multi_dispatch || topic.is_lite_parent) && !is_dead_letter {
             scanned = self.choose_light_queues(request, &topic, properties, creation)?;
         }
+
+        // The topic itself may be a light queue, which the delivery would have to create.
         if creation == Creation::Deferred && store::is_light_queue(topic.name()) {
             self.admit_light_queue(request, topic.name(), creation)?;
         }
 
-        // Complete the properties. Each change invalidates the ranges in `scanned`, so the
-        // properties are scanned again after it.
-        debug_assert!(scanned.has_reserved_property || !has_broker_properties(properties));
-        let needs_rewrite = scanned.has_reserved_property
-            || scanned.has_delivery_time
-            || is_dead_letter
-            || delay_level > 0
-            || is_half_message;
-        if needs_rewrite {
-            self.rewrite_properties(properties, &scanned, handling, &topic, queue_id)?;
-            scanned = scan(properties);
-        }
-        if scanned.unique_key.is_empty() {
-            self.push_unique_key(properties);
-            scanned = scan(properties);
-        }
-        properties.extend_from_slice(&self.broker.node.added_message_properties());
-
-        // A timer message gets more properties later, so leave room for them.
-        let reserved_bytes = timer_slot.map_or(0, |_| TIMER_PROPERTY_BYTES);
-        if properties.len() + reserved_bytes > MAX_PROPERTIES_BYTES {
-            return Err(self.too_large());
-        }
+        self.complete_properties(properties, &mut scanned, handling, &topic, queue_id)?;
 
         // A message that has to wait is stored in a system topic instead of its own topic.
         let text_at = |range: Range<usize>| plain_text(&properties[range]);
@@ -469,22 +449,7 @@ impl<'a> MessageAppender<'a> {
         // room before the append, and count the message after it.
         let sender = request.principal();
         let waiting_share = if creation == Creation::Deferred {
-            // A half message may also have a delivery time or a delay level, which takes effect
-            // when the transaction is committed. The broker cannot refuse that commit, so count the
-            // delay toward the share now.
-            let due_ms = if is_half_message {
-                self.timer_slot(message.properties).ok().flatten()
-            } else {
-                timer_slot
-            };
-            WaitingShare::reserve(
-                self.broker,
-                sender,
-                &message,
-                is_half_message,
-                due_ms,
-                scanned.delay_level,
-            )?
+            self.reserve_waiting_share(sender, &message, handling, scanned.delay_level)?
         } else {
             None
         };
@@ -507,6 +472,92 @@ impl<'a> MessageAppender<'a> {
         // producer of a half message gets a handle with which it can end the transaction.
         let handle = self.producer_handle(&topic, handling, unique_key);
         Ok(self.build_result(topic, queue_id, scanned.skips_store_wait, appended, handle))
+    }
+
+    /// Returns the topic and the queue to which a message is finally delivered. `topic` and
+    /// `queue_id` are the producer's choice, which a dead-letter topic or a priority overrides.
+    #[inline]
+    fn choose_destination(
+        topic: ResolvedTopic<'a>,
+        queue_id: i32,
+        dead_letter_topic: Option<Arc<Topic>>,
+        priority: Option<i32>,
+    ) -> (ResolvedTopic<'a>, i32) {
+        if let Some(dead_letter_topic) = dead_letter_topic {
+            // A dead-letter topic receives all messages in queue 0.
+            (ResolvedTopic::Made(dead_letter_topic), 0)
+        } else if let Some(priority) = priority {
+            // The priority of a message is used as its queue id (as in upstream 5.4 and newer).
+            let highest_queue_id = topic.config.write_queue_nums - 1;
+            (topic, priority.min(highest_queue_id).max(0))
+        } else {
+            (topic, queue_id)
+        }
+    }
+
+    /// Brings the properties of a single message into the form in which they are stored, and checks
+    /// their size. A change invalidates the byte ranges in `scanned`, so `scanned` is updated too.
+    #[inline]
+    fn complete_properties(
+        &self,
+        properties: &mut Vec<u8>,
+        scanned: &mut ScannedProperties,
+        handling: MessageHandling,
+        topic: &Topic,
+        queue_id: i32,
+    ) -> Result<(), RequestError> {
+        debug_assert!(scanned.has_reserved_property || !has_broker_properties(properties));
+        let needs_rewrite = scanned.has_reserved_property
+            || scanned.has_delivery_time
+            || handling.is_dead_letter
+            || handling.delay_level > 0
+            || handling.is_half_message;
+        if needs_rewrite {
+            self.rewrite_properties(properties, scanned, handling, topic, queue_id)?;
+            *scanned = scan(properties);
+        }
+
+        if scanned.unique_key.is_empty() {
+            self.push_unique_key(properties);
+            *scanned = scan(properties);
+        }
+        properties.extend_from_slice(&self.broker.node.added_message_properties());
+
+        // A timer message gets more properties later, so leave room for them.
+        let reserved_bytes = handling.timer_slot.map_or(0, |_| TIMER_PROPERTY_BYTES);
+        if properties.len() + reserved_bytes > MAX_PROPERTIES_BYTES {
+            return Err(self.too_large());
+        }
+        Ok(())
+    }
+
+    /// Checks that `sender` has room for `message`, which has to wait for its delivery. Returns
+    /// `None` if the sender needs no share. `requested_delay_level` is the value of the message's
+    /// property `DELAY`, or 0.
+    #[inline]
+    fn reserve_waiting_share(
+        &self,
+        sender: &Principal,
+        message: &PutMessage<'_>,
+        handling: MessageHandling,
+        requested_delay_level: i32,
+    ) -> Result<Option<WaitingShare>, RequestError> {
+        // A half message may also have a delivery time or a delay level, which takes effect when
+        // the transaction is committed. The broker cannot refuse that commit, so count the delay
+        // toward the share now.
+        let due_ms = if handling.is_half_message {
+            self.timer_slot(message.properties).ok().flatten()
+        } else {
+            handling.timer_slot
+        };
+        WaitingShare::reserve(
+            self.broker,
+            sender,
+            message,
+            handling.is_half_message,
+            due_ms,
+            requested_delay_level,
+        )
     }
 
     /// Decides how a single message is stored: as a half message, with a delay level, as a timer
@@ -759,9 +810,8 @@ impl<'a> MessageAppender<'a> {
         let inherited_properties = inheritable(buffer);
         buffer.clear();
 
-        // Now collect the final properties of all messages in `buffer`, one message after the
-        // other. A message's `scanned` holds the byte ranges of its tags and keys. These ranges are
-        // relative to the start of that message's properties, not to the start of `buffer`.
+        // Check each message, and collect the final properties of all messages in `buffer`, one
+        // message after the other.
         let mut entries: SmallVec<BatchEntry<'_>, 16> = SmallVec::new();
         let mut light_queue_counter = LightQueueCounter::default();
         for decoded in batch_messages(request.body) {
@@ -774,6 +824,8 @@ impl<'a> MessageAppender<'a> {
             }
             let mut scanned = self.check_batch_message(&topic, message.properties, message.body)?;
 
+            // Copy the message's own properties, and then add the inherited ones. `scanned` holds
+            // the byte ranges of the tags and the keys, relative to `properties_start`.
             let properties_start = buffer.len();
             self.copy_batch_properties(message.properties, &mut scanned, buffer)?;
 
@@ -804,6 +856,7 @@ impl<'a> MessageAppender<'a> {
                 }
                 buffer.append(&mut properties);
             }
+
             buffer.extend_from_slice(&self.broker.node.added_message_properties());
 
             if buffer.len() - properties_start > MAX_PROPERTIES_BYTES {
@@ -844,6 +897,7 @@ impl<'a> MessageAppender<'a> {
 
         // The batch does not wait for the store if all its messages have the property `WAIT=false`.
         let skips_store_wait = entries.iter().all(|entry| entry.scanned.skips_store_wait);
+
         let appended = self.append(&messages)?;
         for message in &messages {
             quotas::charge_index_entries(self.broker, request.principal(), &topic, message);
@@ -1019,6 +1073,7 @@ impl<'a> MessageAppender<'a> {
             )
         };
 
+        // Case 1: an existing topic.
         if let Some(topic) = self.topics.get(name) {
             // As in upstream, a read-only broker rejects only ordered topics here.
             if !perm::is_writable(self.config.broker_permission) && topic.config.order {
@@ -1030,6 +1085,7 @@ impl<'a> MessageAppender<'a> {
             return Ok(ResolvedTopic::Known(topic));
         }
 
+        // Case 2: a light queue.
         if let Some(topic) = self.broker.metadata.topics.light_queue(name) {
             if !topic.accepts_client_sends {
                 return Err(sends_forbidden());
@@ -1038,12 +1094,14 @@ impl<'a> MessageAppender<'a> {
             return Ok(ResolvedTopic::Made(topic));
         }
 
-        // The topic does not exist: create it from the default topic if that is allowed.
+        // The remaining cases create the topic, so check its name.
         topic::validate_name(name)
             .map_err(|error| RequestError::system_error(error.to_string()))?;
         if !topic::may_be_sent_to(name) {
             return Err(sends_forbidden());
         }
+
+        // Case 3: a new topic from the default topic, unless the limit on topics is reached.
         let params = AutoCreateTopicParams {
             topic: name,
             default_topic: &header.default_topic.to_cow(),
@@ -1073,8 +1131,8 @@ impl<'a> MessageAppender<'a> {
             }
         }
 
-        // A group's retry topic is created even if automatic creation is off or the topic limit is
-        // reached.
+        // Case 4: a group's retry topic. It is created even if automatic creation is off or the
+        // topic limit is reached.
         if let Some(group) = name.strip_prefix(RETRY_GROUP_TOPIC_PREFIX) {
             // Fail if the group does not exist.
             self.retry_group(group)?;

@@ -91,6 +91,9 @@ impl MessageAppender<'_> {
                 count(&self.broker.node.metrics.rolled_back_transactions)
             }
         }
+
+        // The transaction has ended, so it no longer counts toward its user's share of open
+        // transactions.
         if result.is_ok() {
             let shares = &self.broker.transaction_shares;
             shares.end(half.offset.original_queue_offset);
@@ -133,10 +136,12 @@ impl MessageAppender<'_> {
     ) -> Result<PendingDecision, RequestError> {
         let broker = self.broker;
         let record = &half.record;
+
         let op_topic =
             system_topic(broker, TRANS_OP_HALF_TOPIC).map_err(|e| self.map_put_error(&e))?;
         let check_times = 0;
         let ops = OpMessages::new(half, HalfMessageState::Finished, check_times);
+
         let properties = String::from_utf8_lossy(record.properties);
         let known_properties = scan(properties.as_bytes());
         let mut messages: SmallVec<BrokerProducedMessage<'_>, 4> = SmallVec::new();
@@ -157,6 +162,8 @@ impl MessageAppender<'_> {
             TransactionDecision::Rollback | TransactionDecision::Unknown => None,
         };
 
+        // Append the committed message, if there is one, and the op messages in a single call, so
+        // that either all of them are stored or none.
         if let Some(topic) = commit_topic {
             messages.push(BrokerProducedMessage {
                 queue_id: topic.existing_queue_id(half.queue_id),

@@ -190,6 +190,7 @@ impl TransactionCheckService {
         }
 
         if !table.is_loaded() {
+            // This state refers to the previous table, so discard it.
             worker.waiting = WaitingHalfMessages::default();
             self.state.transaction_shares.clear();
 
@@ -252,7 +253,6 @@ impl TransactionCheckService {
     fn load_table(&self) -> bool {
         let BrokerState {
             store,
-            metadata,
             half_messages,
             ..
         } = &*self.state;
@@ -261,20 +261,10 @@ impl TransactionCheckService {
         // notices that `generation` is outdated, and rejects the result.
         let generation = half_messages.invalidate();
 
-        // Begin at the consumer offsets, clamped to the queues: everything before them is settled.
-        let committed_offset = |topic| {
-            let min = store.min_offset(topic, 0);
-            let max = store.max_offset(topic, 0);
-            metadata
-                .offsets
-                .query(GROUP, topic, 0)
-                .unwrap_or(min)
-                .min(max)
-                .max(min)
-        };
+        // Begin at the consumer offsets, because everything before them is settled.
         let start_offsets = TransactionConsumerOffsets {
-            half: committed_offset(TRANS_HALF_TOPIC),
-            op: committed_offset(TRANS_OP_HALF_TOPIC),
+            half: self.clamped_consumer_offset(TRANS_HALF_TOPIC),
+            op: self.clamped_consumer_offset(TRANS_OP_HALF_TOPIC),
         };
         let half_end = store.max_offset(TRANS_HALF_TOPIC, 0);
         let mut loader = HalfMessageTableLoader::new(start_offsets, half_end);
@@ -298,11 +288,12 @@ impl TransactionCheckService {
                 Ok(()) => {
                     half_messages.forget_escaped();
 
-                    // An escaped message may be a copy that an earlier check made. Its new op
-                    // message then finishes the original half message too, but `loader` has not
-                    // seen that op message. So load the table again. Do not install the outdated
-                    // table first, because that would wake the commits and rollbacks that wait for
-                    // a table.
+                    // Load the table again if op messages were appended. An escaped message may be
+                    // a copy that an earlier check made. Its new op message then finishes the
+                    // original half message too, but `loader` has not seen that op message.
+                    //
+                    // Do not install the outdated table first, because that would wake the commits
+                    // and rollbacks that wait for a table.
                     let has_new_ops = !open_escaped_offsets.is_empty();
                     if has_new_ops {
                         let epoch = self.state.pending_send_acks.epoch();
@@ -316,12 +307,25 @@ impl TransactionCheckService {
             }
         }
 
+        // Install the table, unless the service is stopping or `generation` is outdated.
         let is_loaded = !self.is_stopped() && half_messages.replace(loader, generation);
         if is_loaded {
             let open = half_messages.count(half_end);
             tracing::debug!(open, from = start_offsets.half, "read the half messages");
         }
         is_loaded
+    }
+
+    /// Returns this service's consumer offset in the only queue of `topic`, clamped to the queue's
+    /// range. Without a consumer offset, returns the start of the queue.
+    fn clamped_consumer_offset(&self, topic: &str) -> i64 {
+        let min_offset = self.state.store.min_offset(topic, 0);
+        let max_offset = self.state.store.max_offset(topic, 0);
+        let committed = self.state.metadata.offsets.query(GROUP, topic, 0);
+        committed
+            .unwrap_or(min_offset)
+            .min(max_offset)
+            .max(min_offset)
     }
 
     /// Returns the op queue offset at which loading must start. This is the offset of the earliest
@@ -533,6 +537,9 @@ impl TransactionCheckService {
         // The round stops at the current end of the half queue, so it does not visit its own
         // copies.
         let half_queue_end = store.max_offset(TRANS_HALF_TOPIC, 0);
+
+        // `min_offset` limits how many messages may follow a waiting message. A waiting message
+        // before that offset is copied forward.
         waiting.begin_round();
         let round = CheckRound {
             params,
@@ -544,8 +551,10 @@ impl TransactionCheckService {
         let is_surplus = |offset: &i64| surplus_offsets.binary_search(offset).is_ok();
         let open_offsets = || self.open_offsets_before(half_queue_end);
 
-        let priority_offsets = open_offsets().filter(|offset| !is_surplus(offset));
-        self.check_messages(&round, priority_offsets, waiting, None)?;
+        // First check the transactions that are within their shares, and then the surplus ones.
+        let regular_offsets = open_offsets().filter(|offset| !is_surplus(offset));
+        let no_deadline = None;
+        self.check_messages(&round, regular_offsets, waiting, no_deadline)?;
         if surplus_offsets.is_empty() {
             return Ok(());
         }
@@ -579,15 +588,18 @@ impl TransactionCheckService {
                 return Ok(());
             }
 
-            // Skip the read if the message still waits for the same reason as in the previous
-            // round, and need not be copied forward.
+            // A waiting message may stay in place unless it is too far back in the half queue or in
+            // the log. It must then be copied *forward*, to the end of the log.
             let may_stay = |phy_offset| !self.must_move_forward(offset, phy_offset, min_offset);
+
+            // Skip the read if the message still waits for the same reason as in the previous
+            // round, and may stay in place.
             if waiting.renew(offset, params.now_ms).is_some_and(may_stay) {
                 continue;
             }
 
-            if read_count >= BATCH_MESSAGES && deadline.is_some_and(|end| clock.monotonic() >= end)
-            {
+            let has_read_one_batch = read_count >= BATCH_MESSAGES;
+            if has_read_one_batch && deadline.is_some_and(|end| clock.monotonic() >= end) {
                 break;
             }
             read_count += 1;
@@ -614,6 +626,7 @@ impl TransactionCheckService {
                     self.add_move(&mut batch, bytes, HalfMessageMoveReason::Check(number))?;
                     continue;
                 }
+                // A check is due, but the group's producers are busy.
                 TransactionCheckAction::Check(_) => {
                     waiting.mark_busy(half.producer_group, half.real_topic)
                 }

@@ -643,6 +643,8 @@ impl ConsumeQueueStore {
         queue: &ConsumeQueue,
         log_min: u64,
     ) -> Result<(), StoreError> {
+        // Search from the queue's oldest unit, which is in its first file, or in memory if the
+        // queue has no files.
         let max_offset = queue.max_offset();
         let first_offset = {
             let inner = queue.inner.lock();

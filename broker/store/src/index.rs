@@ -995,9 +995,12 @@ impl IndexService {
         };
         let mut positions = Vec::new();
 
-        // Under the lock, search only the entries that are still in memory. A hash chain can have
-        // millions of entries, and no key is indexed while the lock is held. If the index fell too
-        // far behind, new messages would be refused.
+        // The entries with one hash form a *chain*, from the newest entry (its head) to the oldest.
+        // The newest file is *active*, and its newest entries may be only in memory.
+        //
+        // Under the lock, add the pending keys, and search only the entries in memory. The lock
+        // must be held briefly, although a chain can have millions of entries: no key is indexed
+        // meanwhile, and new messages are refused if the index falls too far behind.
         let mut files = self.files.lock();
         self.catch_up_locked(&mut files)?;
         let mut rest_of_active_file = None;
@@ -1006,6 +1009,8 @@ impl IndexService {
             let next_entry = search(active, chain_head(active)?, first_unwritten, &mut positions)?;
             rest_of_active_file = Some((active.written_entries(), next_entry));
         }
+
+        // All older files are *sealed*. Note the relevant ones before releasing the lock.
         let newest_first = files.sealed.iter().rev();
         let sealed: Vec<_> = newest_first.filter(|f| is_relevant(f)).cloned().collect();
         drop(files);

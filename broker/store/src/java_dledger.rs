@@ -357,6 +357,7 @@ impl JavaDLedgerStore {
     /// Creates or empties the directory `to`, which will receive the converted store, and locks it.
     /// Afterwards the directory contains only the lock file and the marker file [`CONVERTING`].
     fn prepare_target(&self, to: &Path) -> Result<StoreDirLock, StoreError> {
+        // The target must neither contain the Java store nor lie inside it.
         let resolved_target = resolve_path(to)?;
         for source in self.paths.data_dirs.iter().chain([&self.paths.root]) {
             let source = resolve_path(source)?;
@@ -386,6 +387,7 @@ impl JavaDLedgerStore {
             removed.map_err(|e| StoreError::io("remove", path, e))?;
         }
 
+        // Mark the conversion as unfinished. The directory may be new, so sync its parent too.
         create_synced(to, CONVERTING)?;
         resolved_target.parent().map_or(Ok(()), sync_dir)?;
         Ok(lock)

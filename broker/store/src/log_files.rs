@@ -618,6 +618,7 @@ fn rewrite_frame_headers(
             }
         };
 
+        // Stop at the first entry whose message was stored after the time to restore.
         let has_messages = frame.kind == RaftFrameHeader::RECORDS;
         let store_timestamp = record::store_timestamp(&head[FRAME_HEADER..read_len]);
         let is_late =
@@ -626,6 +627,7 @@ fn rewrite_frame_headers(
             break;
         }
 
+        // Rewrite the header, unless it already has the restored form.
         let header = restored_header(frame).header();
         if header != head[..FRAME_HEADER] {
             let file_offset = position - segment.base_offset;

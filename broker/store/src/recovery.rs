@@ -103,10 +103,10 @@ fn known_min_end(
         return Ok(known_end.max(min_end_by_files));
     }
 
-    // Flow control allows at most `max_unflushed_bytes` of unsynced data. The log reached
-    // `min_end_by_files`, so it was synced at least up to `min_end_by_files - max_unflushed_bytes`.
-    let max_unflushed_bytes = config.max_unflushed_bytes + config.tail_cache_bytes as u64;
-    let synced_by_limit = min_end_by_files.saturating_sub(max_unflushed_bytes);
+    // Flow control limits how much data can be unsynced. The log reached `min_end_by_files`, so it
+    // was synced at least up to that position minus the limit.
+    let unsynced_limit = config.max_unflushed_bytes + config.tail_cache_bytes as u64;
+    let synced_by_limit = min_end_by_files.saturating_sub(unsynced_limit);
 
     // The saved offsets, the checkpoint and `previous_stop` each give another lower bound.
     let synced_by_offsets = saved_offsets.map_or(0, |offsets| offsets.dispatch_synced_phy_offset);
@@ -507,16 +507,48 @@ impl Recovery<'_> {
     /// where it may dispatch records. The plan is based on the *saved offsets*, which say how far
     /// the previous process had dispatched.
     ///
-    /// This has two side effects. It clears the index if the index has lost files. It also tells
-    /// the queues which units (queue entries) they must have when they are loaded.
+    /// Also prepares the index and the queues for the replay, by comparing them with the *table of
+    /// queues*. That file lists the names of the index files and the offset range of each queue, as
+    /// of the last sync.
     fn plan_replay(
         &self,
         inputs: &StoreRecoveryInputs,
         checkpoint: &StoreCheckpoint,
     ) -> Result<ReplayPlan, StoreError> {
         let saved_offsets = inputs.matching_saved_offsets.as_ref();
+        let queue_start = self.find_queue_start(inputs, checkpoint)?;
+        let queue_table = self.read_queue_table(saved_offsets)?;
+
+        // Find where the replay starts for the index. Clearing the index changes that position, so
+        // it comes first. `u64::MAX` means that there is no index.
+        self.clear_index_if_files_are_lost(&queue_table.index_file_names, inputs.min_phy_offset)?;
+        let last_indexed_phy_offset = self.index.and_then(IndexService::last_phy);
+        let index_start = self.index.map_or(u64::MAX, |index| {
+            inputs.index_recovery_start(last_indexed_phy_offset, index.is_newest_file_empty())
+        });
+
+        // The replay does not rebuild the queue entries before `queue_start`, so the queues must
+        // check that they still have these entries.
+        if let Some(offsets) = saved_offsets {
+            self.set_expected_queue_ranges(offsets, queue_table.queues, queue_start)?;
+        }
+
+        Ok(ReplayPlan {
+            queue_start: inputs.clamp_to_log(queue_start),
+            index_start,
+            last_indexed_phy_offset,
+            committed_end: self.committed_end(saved_offsets),
+        })
+    }
+
+    /// Returns the log position from which the replay adds records to the queues.
+    fn find_queue_start(
+        &self,
+        inputs: &StoreRecoveryInputs,
+        checkpoint: &StoreCheckpoint,
+    ) -> Result<u64, StoreError> {
         if inputs.lacks_queues()
-            && let Some(offsets) = saved_offsets
+            && let Some(offsets) = &inputs.matching_saved_offsets
         {
             tracing::warn!(
                 found = inputs.queue_count,
@@ -524,65 +556,61 @@ impl Recovery<'_> {
                 "consume queues are missing, rebuilding all of them from the log"
             );
         }
-        let queue_start = match inputs.queue_recovery_start() {
+        Ok(match inputs.queue_recovery_start() {
             QueueRecoveryStart::At(position) => position,
             QueueRecoveryStart::NewestInQueues => self.queues.max_phy_offset()?,
             QueueRecoveryStart::ByCheckpoint => scan_start_by_timestamp(self.log, checkpoint)?,
-        };
+        })
+    }
 
-        // Read the *table of queues*. This file lists the offset range of each queue and the names
-        // of the index files, as of the last sync. Without saved offsets, the file is invalid, so
-        // an empty table is used instead.
-        let mut queue_table = if saved_offsets.is_some() {
-            let path = self.config.root.join(QUEUE_TABLE);
-            queue_table::read(&path).map_err(|e| StoreError::io("read", path, e))?
-        } else {
-            queue_table::QueueTable::default()
-        };
+    /// Reads the table of queues. The file is valid only together with the saved offsets, so
+    /// without them the result is an empty table.
+    fn read_queue_table(
+        &self,
+        saved_offsets: Option<&CrashRecoveryCheckpoint>,
+    ) -> Result<queue_table::QueueTable, StoreError> {
+        if saved_offsets.is_none() {
+            return Ok(queue_table::QueueTable::default());
+        }
+        let path = self.config.root.join(QUEUE_TABLE);
+        queue_table::read(&path).map_err(|e| StoreError::io("read", path, e))
+    }
 
-        self.clear_index_if_files_are_lost(&queue_table.index_file_names, inputs.min_phy_offset)?;
-
-        // Find where the replay starts for the index. `u64::MAX` means that there is no index.
-        let last_indexed_phy_offset = self.index.and_then(IndexService::last_phy);
-        let index_start = self.index.map_or(u64::MAX, |index| {
-            inputs.index_recovery_start(last_indexed_phy_offset, index.is_newest_file_empty())
-        });
-
-        // The replay rebuilds queue entries only from `queue_start` on, so earlier entries must
-        // already be on disk. Tell each queue which entries to expect, so that it notices missing
-        // ones when it is loaded. That is unnecessary if the replay rebuilds all queues.
-        let rebuilds_all_queues =
-            saved_offsets.is_none_or(|offsets| queue_start < offsets.dispatch_synced_phy_offset);
-        if let Some(offsets) = saved_offsets
-            && !rebuilds_all_queues
-        {
-            // The table lists the entries up to `queue_table_end_phy_offset`. Read the remaining
-            // entries, up to `queue_start`, from the log.
-            let unsynced_range = offsets.queue_table_end_phy_offset..queue_start;
-            expect_unsynced_units(
-                self.log,
-                self.queues,
-                unsynced_range,
-                &mut queue_table.queues,
-            )?;
-            self.queues.set_expected(queue_table.queues);
+    /// Tells each queue which entries it must have for the records before the log position
+    /// `queue_start`, so that the queue notices missing entries when it is loaded. `ranges` are the
+    /// offset ranges from the table of queues.
+    fn set_expected_queue_ranges(
+        &self,
+        saved_offsets: &CrashRecoveryCheckpoint,
+        mut ranges: CheckpointedRanges,
+        queue_start: u64,
+    ) -> Result<(), StoreError> {
+        // A replay that trusts the queues starts no earlier than where they were last synced. It
+        // starts earlier only if queues are missing, and then rebuilds all queues from the start of
+        // the log. In that case, no entry has to be on disk.
+        let rebuilds_all_queues = queue_start < saved_offsets.dispatch_synced_phy_offset;
+        if rebuilds_all_queues {
+            return Ok(());
         }
 
-        // In a Raft log, the replay may dispatch only committed entries. The previous process
-        // obeyed the same rule, so every entry that it dispatched is known to be committed. Other
-        // logs have no such limit (`u64::MAX`).
+        // The table covers the records up to `queue_table_end_phy_offset`. Extend its ranges by the
+        // remaining records before `queue_start`, which are read from the log.
+        let unsynced_range = saved_offsets.queue_table_end_phy_offset..queue_start;
+        expect_unsynced_units(self.log, self.queues, unsynced_range, &mut ranges)?;
+        self.queues.set_expected(ranges);
+        Ok(())
+    }
+
+    /// Returns the log position up to which the replay may dispatch records. In a Raft log, this is
+    /// the end of the entries that are known to be committed. Other logs have no limit
+    /// (`u64::MAX`).
+    fn committed_end(&self, saved_offsets: Option<&CrashRecoveryCheckpoint>) -> u64 {
+        // The previous process dispatched only committed entries, so all of those count too.
         let dispatched_end = saved_offsets.map_or(0, |offsets| offsets.dispatched_phy_offset);
-        let committed_end = match self.config.raft_log {
+        match self.config.raft_log {
             Some(raft_log) => raft_log.committed_phy_offset.max(dispatched_end),
             None => u64::MAX,
-        };
-
-        Ok(ReplayPlan {
-            queue_start: inputs.clamp_to_log(queue_start),
-            index_start,
-            last_indexed_phy_offset,
-            committed_end,
-        })
+        }
     }
 
     /// Clears the index if it lacks any of `expected_files`, so that it is rebuilt from the
@@ -810,27 +838,17 @@ impl Recovery<'_> {
             offsets.dispatched_phy_offset == plan.queue_start
                 && offsets.dispatched_phy_offset <= replay.end_phy_offset
         });
-        if valid_offsets.is_none() && self.queues.has_unverified_queues() {
-            // A queue is *verified* when it is loaded: it is compared with the table of queues, and
-            // its missing entries are rebuilt. That table is about to be deleted together with the
-            // invalid offsets. So load all queues now, and then sync them.
-            self.queues.load_all()?;
-            let evict_all_written = u64::MAX;
-            self.queues.write_dirty(evict_all_written)?;
-            self.queues.sync()?;
+
+        // Invalid offsets are about to be deleted together with the table of queues. So this is the
+        // last chance to check the queues against that table.
+        if valid_offsets.is_none() {
+            self.verify_all_queues()?;
         }
 
-        // Find the log position up to which the previous process had synced the queues and the
-        // index. A clean stop has synced everything that was dispatched.
-        let synced_end = match inputs.intact_offsets() {
-            Some(offsets) if inputs.was_clean_shutdown => offsets.dispatched_phy_offset,
-            _ => inputs
-                .matching_saved_offsets
-                .as_ref()
-                .map_or(0, |offsets| offsets.dispatch_synced_phy_offset),
-        };
-
-        // Find the log position up to which the table of queues reflects the records.
+        // Find the log positions up to which the queues and the index are synced, and up to which
+        // the table of queues reflects the records. The entries that the replay has added are not
+        // known to be synced.
+        let synced_end = previously_synced_end(inputs).min(plan.queue_start);
         let queue_table_end = valid_offsets.map_or(plan.queue_start, |offsets| {
             offsets.queue_table_end_phy_offset
         });
@@ -846,12 +864,38 @@ impl Recovery<'_> {
                 .last_store_timestamp
                 .or(last_record.map(|record| record.store_timestamp)),
             scanned_record_count: replay.record_count,
-            dispatch_synced_phy_offset: synced_end.min(plan.queue_start).min(replay.confirm_offset),
+            dispatch_synced_phy_offset: synced_end.min(replay.confirm_offset),
             queue_table_end_phy_offset: queue_table_end.min(replay.confirm_offset),
             was_recovery_checkpoint_valid: valid_offsets.is_some(),
             is_queue_timestamp_stale: is_timestamp_stale,
             was_log_replaced: inputs.is_other_log,
         })
+    }
+
+    /// Verifies the queues that are not verified yet, and makes the result durable. A queue is
+    /// *verified* when it is loaded: it is compared with the table of queues, and its missing
+    /// entries are rebuilt.
+    fn verify_all_queues(&self) -> Result<(), StoreError> {
+        if self.queues.has_unverified_queues() {
+            self.queues.load_all()?;
+            let evict_all_written = u64::MAX;
+            self.queues.write_dirty(evict_all_written)?;
+            self.queues.sync()?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the log position up to which the previous process had synced the queues and the index,
+/// or 0 if that is unknown.
+fn previously_synced_end(inputs: &StoreRecoveryInputs) -> u64 {
+    match inputs.intact_offsets() {
+        // A clean stop has synced everything that was dispatched.
+        Some(offsets) if inputs.was_clean_shutdown => offsets.dispatched_phy_offset,
+        _ => inputs
+            .matching_saved_offsets
+            .as_ref()
+            .map_or(0, |offsets| offsets.dispatch_synced_phy_offset),
     }
 }
 
@@ -944,9 +988,10 @@ fn gather_inputs(
     }
 
     // The offsets do not match, because the log lacks the last record that they name (`u64::MAX` if
-    // they name none). There are two harmless causes: a power cut has lost that record, or the
-    // record has expired. If neither cause is possible, this is another log. It is also another log
-    // if it lacks even the part that the offsets report as synced.
+    // they name none). That is harmless if a power cut has lost the record, or if the record has
+    // expired. The offsets describe another log in two cases:
+    // - Neither harmless cause is possible, so this log should have the record.
+    // - This log lacks even the part that the offsets report as synced.
     let last_record = saved_offsets.last_record_phy_offset;
     let names_last_record = last_record != u64::MAX;
     let is_last_record_unexpired = names_last_record && last_record >= log.min_offset();

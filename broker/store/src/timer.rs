@@ -536,8 +536,8 @@ impl TimerIndex {
             return Ok(());
         };
 
-        // The previous call may have cached the entries that it read from the file. Take that
-        // cache.
+        // The previous call may have cached the entries that it read from the file. Take that cache
+        // before the early returns below, because it serves only the directly following call.
         let cache = period_file.duplicate_check_cache.take();
         let entry_count = period_file.entry_count;
 
@@ -549,21 +549,11 @@ impl TimerIndex {
             return Ok(());
         }
 
-        // Collect the stored entries that the new entries could duplicate. These are the entries
-        // from `first_position` on. They also include all `Replaced` entries, whose positions can
-        // be arbitrarily old. Read the file only if the cache does not reach back to
-        // `first_position`.
+        // Collect the stored entries that the new entries could duplicate. Read the file only if
+        // the cache does not reach back to `first_position`.
         let mut stored_entries = match cache {
             Some(cache) if cache.from_phy_offset <= first_position => cache.stored_entries,
-            _ => {
-                let mut entries = HashSet::new();
-                self.visit_file_entries(period_start, entry_count, |entry| {
-                    if entry.phy_offset >= first_position || !has_own_record(&entry) {
-                        entries.insert(entry);
-                    }
-                })?;
-                entries
-            }
+            _ => self.read_possible_duplicates(period_start, entry_count, first_position)?,
         };
         new_entries.retain(|entry| {
             let is_duplicate = stored_entries.remove(*entry);
@@ -581,6 +571,24 @@ impl TimerIndex {
             });
         }
         Ok(())
+    }
+
+    /// Reads the entries of an index file that a record at or after the log position
+    /// `first_position` could duplicate. These are the entries from that position on, and all
+    /// `Replaced` entries, whose positions can be arbitrarily old.
+    fn read_possible_duplicates(
+        &self,
+        period_start: i64,
+        entry_count: u64,
+        first_position: u64,
+    ) -> io::Result<HashSet<TimerIndexEntry>> {
+        let mut entries = HashSet::new();
+        self.visit_file_entries(period_start, entry_count, |entry| {
+            if entry.phy_offset >= first_position || entry.kind == TimerRecordKind::Replaced {
+                entries.insert(entry);
+            }
+        })?;
+        Ok(entries)
     }
 
     /// Syncs all added units to disk.

@@ -223,7 +223,7 @@ fn consumption_state(
     }
 
     // No copy was found, so the state follows from the subscription and from the offsets in the
-    // message's own queue.
+    // message's own queue. The first condition that applies decides.
     let is_fetched = queue_offsets(message)
         .and_then(|offsets| offsets.pull_offset)
         .is_some_and(|pull_offset| pull_offset > message.queue_offset);
@@ -391,8 +391,9 @@ impl AdminClient {
 
         let retry_topics = retry_topics_of_group(&pull_retry_topic, stats);
 
-        // Retries stay on the message's broker. They are in a retry topic, or in the schedule topic
-        // while they are not due yet.
+        // Query the retries, and meanwhile look up the route of the dead-letter topic. Retries stay
+        // on the message's broker. They are in a retry topic, or in the schedule topic while they
+        // are not due yet.
         let mut retry_queries = Vec::new();
         for topic in &retry_topics {
             retry_queries.push(self.copies_in(address, topic, message));
@@ -404,12 +405,16 @@ impl AdminClient {
         )
         .await;
 
+        // Without the route of the dead-letter topic, some of its brokers may be missed.
         let mut is_complete = dead_letter_route.is_ok();
+
+        // The schedule topic holds the retries of all groups.
         if let Ok(copies) = &mut scheduled {
-            // The schedule topic holds the retries of all groups. If the query has returned the
-            // maximum number of copies, this group's copies may have been cut off. Keep only the
-            // copies whose destination (`REAL_TOPIC`) is this group's retry topic.
+            // If the query has returned the maximum number of copies, this group's copies may have
+            // been cut off.
             is_complete &= copies.len() < MAX_COPIES.into();
+
+            // Keep only the copies whose destination (`REAL_TOPIC`) is this group's retry topic.
             copies.retain(|copy| {
                 copy.properties.get(property::REAL_TOPIC) == Some(&pull_retry_topic)
             });

@@ -187,10 +187,13 @@ impl ConsumerGroupHistory {
         queue_samples.sort_by_key(|(queue, _)| *queue);
         let (queues, sample): (Vec<_>, Vec<_>) = queue_samples.into_iter().unzip();
 
-        if !self.queues.iter().eq(queues.iter().copied()) {
+        // Samples of different sets of queues cannot be compared.
+        let has_same_queues = self.queues.iter().eq(queues.iter().copied());
+        if !has_same_queues {
             self.queues = queues.into_iter().cloned().collect();
             self.samples.clear();
         }
+
         if let Some(last) = self.samples.back() {
             if span_ms(last, &sample) < MIN_SAMPLE_SPACING_MS {
                 return;

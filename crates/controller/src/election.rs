@@ -242,19 +242,7 @@ impl Controller {
             let is_id_provisional =
                 existing.is_id_assigned_by_controller && !is_committed_member(&id);
             let takes_over_id = is_id_provisional && !needs_assigned_id;
-
-            // Each process chooses a random `session` number when it starts, and counts its
-            // heartbeats in `sequence`.
-            let previous = &existing.last_heartbeat;
-            let is_same_process = previous.session == heartbeat.session;
-            if is_same_process && previous.sequence > heartbeat.sequence {
-                return Err(HeartbeatRejectionReason::Outdated);
-            }
-
-            if !is_same_process && existing.is_alive(now) && !takes_over_id {
-                let address = previous.addresses.for_brokers.clone();
-                return Err(HeartbeatRejectionReason::DuplicateId { id, address });
-            }
+            check_may_replace(existing, &heartbeat, takes_over_id, now)?;
         }
 
         let is_new_member = !addresses_by_id.contains_key(&id);
@@ -409,6 +397,7 @@ impl Controller {
             return Err(ControllerAdminError::UnknownGroup(group.to_owned()));
         }
 
+        // Choose the successor, which must be running.
         let group_state = view.current_state();
         let master = group_state.and_then(|group_state| view.working_master(group_state));
         let successor = match target {
@@ -463,10 +452,11 @@ impl Controller {
             return Err(ControllerAdminError::WouldLose { id, loss });
         }
 
-        // A member that has sent this controller no heartbeat may have seen a higher epoch and
-        // state version than the controller knows of. Raise both numbers by a large gap, so that
-        // such a member does not mistake the new state for a stale one.
         let mut next = view.state_after_election(successor, ElectionReason::Forced, now_ms);
+
+        // A member that has sent this controller no heartbeat may have seen a higher epoch and
+        // state version than the controller knows of. If there is such a member, raise both numbers
+        // by a large gap, so that it does not mistake the new state for a stale one.
         let has_reported = |id| view.sessions.replicas.contains_key(id);
         let have_all_reported =
             group_state.is_some_and(|group_state| group_state.members.keys().all(has_reported));
@@ -509,6 +499,32 @@ impl Controller {
         next.version += 1;
         Ok(view.change_to((!members.is_empty()).then_some(next)))
     }
+}
+
+/// Checks that `heartbeat` may replace the last heartbeat of `existing`, the member with the same
+/// id. The same process must not go back to an older heartbeat. Another process must not use the id
+/// of a live member, unless `takes_over_id` is set.
+fn check_may_replace(
+    existing: &ReplicaHeartbeatSession,
+    heartbeat: &ReplicaHeartbeat,
+    takes_over_id: bool,
+    now: Duration,
+) -> Result<(), HeartbeatRejectionReason> {
+    // Each process chooses a random `session` number when it starts, and counts its heartbeats in
+    // `sequence`.
+    let previous = &existing.last_heartbeat;
+    let is_same_process = previous.session == heartbeat.session;
+    if is_same_process && previous.sequence > heartbeat.sequence {
+        return Err(HeartbeatRejectionReason::Outdated);
+    }
+
+    if !is_same_process && existing.is_alive(now) && !takes_over_id {
+        return Err(HeartbeatRejectionReason::DuplicateId {
+            id: heartbeat.id,
+            address: previous.addresses.for_brokers.clone(),
+        });
+    }
+    Ok(())
 }
 
 /// Checks that a group's committed state and all of its sessions belong to `cluster`.
@@ -826,25 +842,7 @@ impl<'a> BrokerGroupElectionView<'a> {
             .map(|heartbeat| heartbeat.seen_state_version)
             .fold(committed_version, u64::max);
 
-        // Decide the new in-sync set. An election is *clean* if its winner has all confirmed
-        // messages. After an unclean election, only the winner is in sync.
-        //
-        // A clean election keeps the old in-sync set, provided that the committed state is not
-        // outdated (`current_state`). Members of that set that are dead, or that may have lost
-        // messages (are not *eligible*), are marked as leaving. They stay in the set until the new
-        // master proposes a set without them.
-        let mut in_sync = BTreeSet::from([winner.id]);
-        let mut leaving_in_sync = BTreeSet::new();
-        if let Some(state) = self.current_state()
-            && reason.is_clean()
-        {
-            let is_alive_and_eligible = |id: &ReplicaId| {
-                self.live_heartbeats()
-                    .any(|heartbeat| heartbeat.id == *id && is_eligible(state, heartbeat))
-            };
-            in_sync.extend(&state.in_sync);
-            leaving_in_sync.extend(state.in_sync.iter().filter(|id| !is_alive_and_eligible(id)));
-        }
+        let (in_sync, leaving_in_sync) = self.in_sync_after_election(winner, reason);
 
         // Keep all committed members, and add or update the live ones.
         let mut members = self
@@ -876,6 +874,33 @@ impl<'a> BrokerGroupElectionView<'a> {
                 time_ms: now_ms,
             },
         }
+    }
+
+    /// Returns the in-sync set after the election of `winner`, and the members of that set that are
+    /// *leaving*. A leaving member stays in the set until the new master proposes a set without it.
+    fn in_sync_after_election(
+        &self,
+        winner: &ReplicaHeartbeat,
+        reason: ElectionReason,
+    ) -> (BTreeSet<ReplicaId>, BTreeSet<ReplicaId>) {
+        let mut in_sync = BTreeSet::from([winner.id]);
+        let mut leaving = BTreeSet::new();
+
+        // An election is *clean* if its winner has all confirmed messages. The old in-sync set is
+        // kept only after a clean election, and only if the committed state is not outdated.
+        // Otherwise the winner alone is in sync.
+        if let Some(state) = self.current_state()
+            && reason.is_clean()
+        {
+            // A member leaves if it is dead, or may have lost messages (is not *eligible*).
+            let is_alive_and_eligible = |id: &ReplicaId| {
+                self.live_heartbeats()
+                    .any(|heartbeat| heartbeat.id == *id && is_eligible(state, heartbeat))
+            };
+            in_sync.extend(&state.in_sync);
+            leaving.extend(state.in_sync.iter().filter(|id| !is_alive_and_eligible(id)));
+        }
+        (in_sync, leaving)
     }
 
     /// Returns the next version of the group state `current`. The next version includes all live
@@ -1007,6 +1032,8 @@ impl<'a> BrokerGroupElectionView<'a> {
                 "the members have logs of different origin, for example from a backup or from fixed roles: choose one with `rocketctl promote {name} --to MEMBER --accept-loss`"
             ));
         }
+
+        // Without a current state, the group still waits for its first election.
         let Some(state) = self.current_state() else {
             return Some(format!(
                 "the first election needs all members, and lacks the report of {missing_members}: start them all, {last_resort}"
@@ -1020,6 +1047,7 @@ impl<'a> BrokerGroupElectionView<'a> {
             ));
         }
 
+        // There is no problem if the master works, or if its first heartbeat may still arrive.
         let has_heard_from_master = self.sessions.replicas.contains_key(&state.master);
         let may_still_hear_from_master =
             !has_heard_from_master && self.is_controller_leader_new(state);

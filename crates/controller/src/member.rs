@@ -242,7 +242,7 @@ impl ReplicaStateMachine {
         sent_at: Duration,
         now: Duration,
     ) {
-        use ReplicaActivityInEpoch::{MasterRefused, MasterSilent, Waiting};
+        use ReplicaActivityInEpoch::{MasterRefused, MasterSilent};
 
         // The controller has received `sent_heartbeat`, which supersedes all earlier heartbeats. So
         // the controller may act on a lost master only if `sent_heartbeat` itself reports one.
@@ -260,33 +260,10 @@ impl ReplicaStateMachine {
             return;
         };
 
-        // The controller assigns the member's id. An election applies to one *session*, which is one
-        // run of the member's process, so a restarted master is no longer elected.
+        // The controller assigns the member's id.
         self.last_sent_heartbeat.id = response.id;
-        let is_elected =
-            state.master == self.id() && state.master_session == self.last_sent_heartbeat.session;
 
-        // Do not join a group whose state does not fit this member's log. There are two such cases:
-        // - The member has messages under another log id than the group's. A group gets a new log
-        //   id when its log is restored or recreated.
-        // - The member's log has a newer epoch than the group.
-        let has_other_log_id = self
-            .persisted_state
-            .log_id
-            .is_some_and(|log_id| log_id != state.log_id);
-        let has_messages_of_other_log = has_other_log_id && sent_heartbeat.max_phy_offset > 0;
-        let has_newer_epoch_than_group = self.epochs.highest() > state.epoch;
-        if has_messages_of_other_log || has_newer_epoch_than_group {
-            self.no_master_reason = Some(
-                "this member's log is newer than the group's, or the group's log was restored or recreated. The member's log is kept: empty this member's volume to let it join".to_owned(),
-            );
-
-            // The group has replaced its log, so forget the group state that was adopted earlier.
-            if has_other_log_id {
-                self.broker_group_state = None;
-                self.sync_state_set_tracker = None;
-                self.last_sent_heartbeat.activity = Waiting;
-            }
+        if self.refuse_state_of_other_log(&state, sent_heartbeat) {
             return;
         }
 
@@ -298,6 +275,10 @@ impl ReplicaStateMachine {
             return;
         }
 
+        // An election applies to one *session*, which is one run of the member's process, so a
+        // restarted master is no longer elected.
+        let is_elected =
+            state.master == self.id() && state.master_session == self.last_sent_heartbeat.session;
         if state.epoch > known_epoch {
             self.reset_role_for_new_epoch(&state, is_elected, now);
         }
@@ -316,6 +297,40 @@ impl ReplicaStateMachine {
         self.persisted_state.replica_count = state.members.len();
         self.persisted_state.seen_state_version = state.version;
         self.broker_group_state = Some(state);
+    }
+
+    /// Refuses to join the group if its `state` does not fit this member's log, and returns true in
+    /// that case. There are two causes:
+    ///
+    /// - The member has messages under another log id than the group's. A group gets a new log id
+    ///   when its log is restored or recreated.
+    /// - The member's log has a newer epoch than the group.
+    fn refuse_state_of_other_log(
+        &mut self,
+        state: &BrokerGroupState,
+        sent_heartbeat: &ReplicaHeartbeat,
+    ) -> bool {
+        let has_other_log_id = self
+            .persisted_state
+            .log_id
+            .is_some_and(|log_id| log_id != state.log_id);
+        let has_messages_of_other_log = has_other_log_id && sent_heartbeat.max_phy_offset > 0;
+        let has_newer_epoch_than_group = self.epochs.highest() > state.epoch;
+        if !has_messages_of_other_log && !has_newer_epoch_than_group {
+            return false;
+        }
+
+        self.no_master_reason = Some(
+            "this member's log is newer than the group's, or the group's log was restored or recreated. The member's log is kept: empty this member's volume to let it join".to_owned(),
+        );
+
+        // If the group has replaced its log, forget the group state that was adopted earlier.
+        if has_other_log_id {
+            self.broker_group_state = None;
+            self.sync_state_set_tracker = None;
+            self.last_sent_heartbeat.activity = ReplicaActivityInEpoch::Waiting;
+        }
+        true
     }
 
     /// Ends the member's previous role, because `state` has a new epoch.

@@ -140,6 +140,8 @@ impl MemoryBudget {
         self.share_of(ShareOwner::Address(address.to_canonical()))
     }
 
+    /// Returns the share of this budget that belongs to a user or an address, and creates it on
+    /// first use. A share is a budget of its own, with a part of each pool.
     fn share_of(&self, owner: ShareOwner) -> Arc<Self> {
         let mut shares = self.shares.lock();
         if let Some(share) = shares.get(&owner) {

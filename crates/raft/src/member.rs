@@ -630,6 +630,23 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             ));
         }
 
+        self.handle_by_kind(message, frames)?;
+
+        // The message may have changed the term, the role or the leader, and may have left work for
+        // the Raft library.
+        let has_election_timer_fired = false;
+        self.randomize_election_timeout(has_election_timer_fired);
+        self.process_ready(None)?;
+        self.run_follow_ups()
+    }
+
+    /// Passes a validated message to the handler for its kind.
+    #[inline]
+    fn handle_by_kind(
+        &mut self,
+        message: RaftPeerMessage,
+        frames: &[u8],
+    ) -> Result<(), RaftMemberError> {
         // A snapshot at index 0 replaces no entries. It only tells a member with an empty volume
         // the group's first membership.
         let is_membership_only_snapshot = message
@@ -676,10 +693,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             _ => self.step_and_process_ready(message, frames)?,
         }
 
-        let has_election_timer_fired = false;
-        self.randomize_election_timeout(has_election_timer_fired);
-        self.process_ready(None)?;
-        self.run_follow_ups()
+        Ok(())
     }
 
     /// Passes a message to the Raft library, and writes the entries or the snapshot that the

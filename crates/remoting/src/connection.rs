@@ -1054,6 +1054,8 @@ pub(crate) async fn run<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin>(
     config: &ServerConfig,
     service: &S,
 ) {
+    // The guard holds the service's state for this connection. When it is dropped, it tells the
+    // service that the connection has closed.
     service.opened(connection);
     let mut close_guard = ConnectionCloseGuard {
         connection,
@@ -1085,22 +1087,8 @@ pub(crate) async fn run<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin>(
 
     let close_reason = task.run(&mut close_guard.state).await;
 
-    // An oversized frame deserves a warning, unless its length is so large that the peer probably
-    // speaks another protocol.
-    if let ConnectionCloseReason::Decode(DecodeError::TooLong(length)) = close_reason
-        && length < MAX_PLAUSIBLE_FRAME
-    {
-        let mut throttle = connection.shared.oversized_frame_log_throttle.lock();
-        // The throttle logs sooner when the reason for a failure changes. Here the reason is always
-        // the same, so none is passed.
-        let no_reason = "";
-        if throttle.record_failure(Instant::now(), no_reason) {
-            tracing::warn!(
-                "{} sent a frame of {length} bytes, but the limit is {}: the connection is closed. An Apache broker with very many topics needs enableSplitRegistration=true",
-                connection.peer,
-                config.max_frame_bytes
-            );
-        }
+    if let ConnectionCloseReason::Decode(DecodeError::TooLong(length)) = close_reason {
+        warn_of_oversized_frame(connection, config, length);
     }
     tracing::debug!(peer = %connection.peer, reason = %close_reason, "connection ended");
 
@@ -1113,6 +1101,26 @@ pub(crate) async fn run<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin>(
         let state = std::mem::take(&mut close_guard.state);
         drop(close_guard);
         Box::pin(run_timers(connection, service, state)).await;
+    }
+}
+
+/// Logs a throttled warning that the peer has sent a frame of `length` bytes, which exceeds the
+/// limit. Logs nothing if the length is so large that the peer probably speaks another protocol.
+fn warn_of_oversized_frame(connection: &Connection, config: &ServerConfig, length: usize) {
+    if length >= MAX_PLAUSIBLE_FRAME {
+        return;
+    }
+
+    let mut throttle = connection.shared.oversized_frame_log_throttle.lock();
+    // The throttle logs sooner when the reason for a failure changes. Here the reason is always the
+    // same, so none is passed.
+    let no_reason = "";
+    if throttle.record_failure(Instant::now(), no_reason) {
+        tracing::warn!(
+            "{} sent a frame of {length} bytes, but the limit is {}: the connection is closed. An Apache broker with very many topics needs enableSplitRegistration=true",
+            connection.peer,
+            config.max_frame_bytes
+        );
     }
 }
 
@@ -1548,7 +1556,7 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
     }
 
     /// Polls for the next event, in this order of priority: writing, reading, the timer, the stop
-    /// signal, the end of the time slice and the outbox.
+    /// signal, the signal to resume a deferred request, the end of the time slice and the outbox.
     fn poll_event(
         &mut self,
         cx: &mut Context<'_>,
@@ -1584,6 +1592,8 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
             Some(waker) => waker.clone_from(cx.waker()),
             empty => *empty = Some(cx.waker().clone()),
         }
+
+        // The task goes to sleep, so it starts a new time slice when it is woken.
         self.time_slice = TimeSlice::default();
         Poll::Pending
     }
@@ -1734,6 +1744,8 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
             match self.dispatch_frame(consumed_bytes, service_state) {
                 Ok(FrameOutcome::Handled { frame_len }) => {
                     consumed_bytes += frame_len;
+                    // The time slice matters only if more input waits, so save the clock read
+                    // otherwise.
                     if consumed_bytes < self.input.bytes.len() {
                         self.time_slice.measure();
                     }

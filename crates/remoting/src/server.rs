@@ -116,6 +116,8 @@ fn spawn_connection<S: RemotingService>(
         }
     };
 
+    // The event loop divides its time among *time shares*. The task starts in the share of the
+    // unidentified peers. The connection gets the same cell, so that it can change the share later.
     let time_share = TimeShareCell::new(TimeShare::UNIDENTIFIED);
     let task = {
         let time_share = time_share.clone();

@@ -650,9 +650,9 @@ fn assert_safe_stops(plan: &ReconcilePlan, observed: &ObservedCluster) {
             continue;
         }
 
-        // If the broker loses its volume, its messages must exist elsewhere: either on all other
-        // brokers of the group, or on the old master (the source) of a migration. The old master
-        // has them all if the broker holds only a partial copy of the old master's log.
+        // Find out whether the broker's messages exist elsewhere: either on all other brokers of
+        // the group, or on the old master (the source) of a migration. The old master has them all
+        // if the broker holds only a partial copy of the old master's log.
         let group = ObservedBrokerGroup::observe(&plan.cluster, observed, group_number);
         let peers = Vec::from_iter(
             group
@@ -664,6 +664,8 @@ fn assert_safe_stops(plan: &ReconcilePlan, observed: &ObservedCluster) {
             !peers.is_empty() && peers.iter().all(|broker| broker.in_sync == Some(true));
         let old_master_has_all = observed.is_partial_copy_of_source(&plan.cluster, name);
         let has_copies_elsewhere = old_master_has_all || are_peers_in_sync;
+
+        // Only a broker with such copies may lose its volume.
         let is_claim_deleted_with_pod = observed.holder_of_terminating_claim(name).is_some();
         let loses_volume = is_rebuild || is_claim_deleted_with_pod;
         debug_assert!(
@@ -776,6 +778,7 @@ fn keep_claim_templates(
             continue;
         };
 
+        // Compare the desired templates with the live ones, and plan or refuse the difference.
         let live_spec = live_set.spec.as_ref();
         let Some(mut live_claims) = live_spec.and_then(|spec| spec.volume_claim_templates.clone())
         else {
@@ -827,12 +830,15 @@ fn plan_volume_change(
         return Ok(None);
     };
 
-    // Shrinking is measured against the live template. Growth is measured against the smallest
-    // volume, because a volume can be smaller than its template.
+    // Shrinking is measured against the live template.
+    let shrinks = size_bytes(&desired_size) < size_bytes(&template_size);
+
+    // Growth is measured against the smallest volume, which can be smaller than the template.
     let smallest_size =
         smaller_size(Some(template_size.clone()), smallest_claim_size).unwrap_or_default();
-    let shrinks = size_bytes(&desired_size) < size_bytes(&template_size);
     let grows = !shrinks && size_bytes(&desired_size) > size_bytes(&smallest_size);
+
+    // Only brokers can move to another storage class.
     let is_broker = name != names::name_server(&cluster.name);
     let changes_class = is_broker && claim_class(&desired_claims) != claim_class(live_claims);
 

@@ -226,6 +226,8 @@ pub fn status(
     let groups_to_check: &[ObservedBrokerGroup] = if in_rolling_restart { &[] } else { &groups };
     let mut degraded =
         degraded_condition(plan, observed, &all_pods, groups_to_check, &waiting, now);
+
+    // Add further causes to `Degraded`: the removal of a group, backups, and failover groups.
     let restore_drill = backups::restore_drill(cluster, observed, previous);
     let cluster_problems = [
         scale_in_problem,
@@ -796,8 +798,10 @@ pub fn failed(
         needs_user_action,
     } = *failure;
 
+    // Remember whether the cluster is already stalled for a reason other than this failure.
     let current_stalled_condition = find_condition(current.as_ref(), STALLED)
         .map(|stalled| ConditionUpdate::new(STALLED, true, &stalled.reason, &stalled.message));
+
     let mut status = current.unwrap_or_else(|| {
         let last = previous.cloned().unwrap_or_default();
         with_unknown_availability(last, generation, previous, now)
@@ -815,6 +819,9 @@ pub fn failed(
         // A retry may succeed.
         ConditionUpdate::new(RECONCILING, true, reason, message)
     };
+
+    // Write the three conditions. `Stalled` and `Reconciling` exclude each other, so first remove
+    // whichever of them the status has.
     status
         .conditions
         .retain(|c| ![RECONCILING, STALLED].contains(&c.type_.as_str()));

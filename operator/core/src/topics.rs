@@ -573,9 +573,9 @@ pub fn plan(
 
     // Delete each noted name that no longer has an object.
     for name in noted_names {
-        // The object behind a placeholder still exists, so do not delete its entries. For a user,
-        // these include the numbered accounts (`name@2` and so on), whose `base_name` is the user's
-        // name. Renew the note here, because the loop above has skipped placeholders.
+        // If the name belongs to a placeholder, its object still exists, so delete nothing. The
+        // loop above has skipped placeholders, so renew the note here. A user's numbered accounts
+        // (`name@2` and so on) belong to the object that declares their `base_name`.
         let (base_name, _) = accounts::split(name);
         let placeholder = owners.get(base_name).filter(|owner| owner.is_placeholder);
         if let Some(placeholder) = placeholder {
@@ -585,12 +585,14 @@ pub fn plan(
             continue;
         }
 
+        // The loop above has handled the names that still have a readable object.
         let has_object = owners.contains_key(name.as_str());
         if has_object {
             continue;
         }
 
-        // The name stays noted until the caller has deleted it from all groups.
+        // The object is gone, so plan the deletion. The name stays noted until the caller has
+        // deleted it from all groups.
         let groups_with_entry = brokers.iter().filter(|broker| broker.entry(name).is_some());
         plan.noted_names.insert(name.clone());
         plan.deletions.push(PlannedMetadataDeletion {
@@ -615,33 +617,36 @@ fn plan_change(
     all_brokers: &[BrokerGroupMetadata],
 ) -> Option<PlannedMetadataChange> {
     let name = &declaration.name;
-    let current_entry = broker.table.as_ref().ok()?.get(name);
+
+    // The table is an error if the broker group did not answer. Nothing can be planned then.
+    let table = broker.table.as_ref().ok()?;
+    let current_entry = table.get(name);
 
     // A broker cannot change the cleanup policy of an existing topic.
-    if declaration
-        .patch
-        .conflicting_cleanup_policy(current_entry)
-        .is_some()
-    {
+    let conflicting_policy = declaration.patch.conflicting_cleanup_policy(current_entry);
+    if conflicting_policy.is_some() {
         return None;
     }
 
-    if current_entry.is_none() && !may_create_entry(kind, declaration, broker, all_brokers) {
-        return None;
-    }
+    // The declared fields are applied to a base: the current entry, or `None` for the defaults.
+    let base_entry = match current_entry {
+        Some(entry) => Some(entry),
+        None if !may_create_entry(kind, declaration, broker, all_brokers) => return None,
+        // An ordered topic that another group has is created from that group's entry, which may
+        // have settings that the declaration omits.
+        None => existing_ordered_topic(all_brokers, name),
+    };
 
-    // Apply the declared fields to the current entry. If this broker group lacks an ordered topic
-    // that another group has, start from the other group's entry, because that entry may have
-    // settings that the declaration omits. `queues_in_use` keeps the patch from removing queues
-    // that still have messages.
-    let queues_in_use = broker.queues_in_use.get(name).copied();
-    let base_entry = current_entry.or_else(|| existing_ordered_topic(all_brokers, name));
-    let forbids_creation =
+    // A tenant's topic is not created from the defaults if it asks for a cleanup policy that the
+    // tenant may not use.
+    let has_forbidden_policy =
         matches!(&declaration.patch, MetadataPatch::Topic(topic) if topic.forbids_creation);
-    if base_entry.is_none() && forbids_creation {
+    if base_entry.is_none() && has_forbidden_policy {
         return None;
     }
 
+    // `queues_in_use` keeps the patch from removing queues that still have messages.
+    let queues_in_use = broker.queues_in_use.get(name).copied();
     let desired_entry = declaration.patch.apply(name, base_entry, queues_in_use);
     if current_entry == Some(&desired_entry) {
         return None;

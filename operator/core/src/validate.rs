@@ -423,19 +423,7 @@ pub fn validate(
         NAME_SERVER_OWNED,
         &mut problems,
     );
-    let mut broker_config = check_config(
-        "spec.broker.config",
-        &spec.broker.config,
-        BROKER_OWNED,
-        &mut problems,
-    );
-    for (key, value) in &broker_config {
-        if let Some(problem) = keys::value_error(key, value) {
-            problems.add(format!("spec.broker.config.{key}"), problem);
-        }
-    }
-    check_replication_keys(mode, replicas_per_group, &broker_config, &mut problems);
-    memory::check(&spec.broker, &broker_config, &mut problems);
+    let mut broker_config = check_broker_config(spec, replicas_per_group, &mut problems);
     let shutdown_drain_ms = take_shutdown_drain_ms(&mut broker_config, &mut problems);
 
     // Check the rest: pods, update windows, networking, tenants, labels, fencing and security.
@@ -547,6 +535,30 @@ pub fn validate(
         skip_image_check: spec.updates.skip_image_check,
         rollout: RolloutFindings::default(),
     })
+}
+
+/// Checks `spec.broker.config` by itself, and against the mode, the size of the groups and the
+/// brokers' memory. Returns its entries as text.
+fn check_broker_config(
+    spec: &RocketClusterSpec,
+    replicas_per_group: i32,
+    problems: &mut SpecFieldErrors,
+) -> BTreeMap<String, String> {
+    let config = check_config(
+        "spec.broker.config",
+        &spec.broker.config,
+        BROKER_OWNED,
+        problems,
+    );
+    for (key, value) in &config {
+        if let Some(problem) = keys::value_error(key, value) {
+            problems.add(format!("spec.broker.config.{key}"), problem);
+        }
+    }
+
+    check_replication_keys(spec.mode, replicas_per_group, &config, problems);
+    memory::check(&spec.broker, &config, problems);
+    config
 }
 
 /// Fills in the defaults of `spec.console`.

@@ -528,23 +528,18 @@ impl RemotingClusterAdmin {
             .replication_status(target, has_failover)
             .await
             .unwrap_or(ReplicationStatus::Unknown);
+
         let backups = match &target.agent {
             Some(backup_sidecar_address) => backup_agent::report(backup_sidecar_address).await,
             None => None,
         };
 
-        // The broker counts as registered only if every name server lists it with the expected
-        // broker id. A broker in a group with elections has no fixed id, so any id will do.
-        let fixed_id = fixed_broker_id(&config.values);
-        let is_expected_id = |id: &Option<i64>| match fixed_id {
-            Some(fixed_id) => *id == Some(fixed_id),
-            None => id.is_some(),
-        };
         let registered_ids: Vec<Option<i64>> = registration_tables
             .iter()
             .map(|table| registered_broker_id(table, target))
             .collect();
-        let is_registered = !registered_ids.is_empty() && registered_ids.iter().all(is_expected_id);
+        let is_registered =
+            is_registered_everywhere(&registered_ids, fixed_broker_id(&config.values));
 
         Some(ObservedServerStatus {
             config_hash: config.config_hash.filter(|hash| !hash.is_empty()),
@@ -645,6 +640,17 @@ fn registered_broker_id(table: &ClusterInfo, target: &BrokerToInspect) -> Option
         .iter()
         .find(|(_, listed)| *listed == address)
         .map(|(id, _)| *id)
+}
+
+/// Whether every name server lists a broker with the expected broker id. `registered_ids` has the
+/// id from each name server. A broker in a group with elections has no `fixed_id`, so any id will
+/// do.
+fn is_registered_everywhere(registered_ids: &[Option<i64>], fixed_id: Option<i64>) -> bool {
+    let is_expected_id = |id: &Option<i64>| match fixed_id {
+        Some(fixed_id) => *id == Some(fixed_id),
+        None => id.is_some(),
+    };
+    !registered_ids.is_empty() && registered_ids.iter().all(is_expected_id)
 }
 
 fn replication_from_ha(status: &HARuntimeInfo) -> ReplicationStatus {

@@ -68,6 +68,7 @@ impl MetadataInventoryCache {
             inventory.consumer_groups = table.subscription_group_table.into_keys().collect();
         }
 
+        // Cache the result. A full cache is simply cleared, and later calls refill it.
         let inventory = Arc::clone(&updated.inventory);
         let mut entries = self.0.lock().ok()?;
         if entries.len() >= MAX_CACHE_ENTRIES {

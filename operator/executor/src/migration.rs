@@ -34,7 +34,6 @@ pub(crate) async fn inspect(
     target: &SourceToInspect,
 ) -> Result<ObservedSourceBroker, String> {
     let broker_name = &target.broker_name;
-    let cluster_name = &target.cluster_name;
     let cluster_info = admin
         .cluster_info()
         .await
@@ -46,65 +45,77 @@ pub(crate) async fn inspect(
     let candidates = [MASTER_ID, RETIRED_ID].map(|id| group?.broker_addrs.get(&id));
 
     for address in candidates.into_iter().flatten() {
-        let describe_failure =
-            |e| format!("the old master {address} does not answer the operator: {e}");
-        let mut config = admin
-            .broker_config(address)
-            .await
-            .map_err(describe_failure)?
-            .values;
-        let runtime = admin
-            .broker_runtime_info(address)
-            .await
-            .map_err(describe_failure)?;
-
-        // After the takeover, the candidate with `MASTER_ID` is one of our own brokers, so skip it.
-        // Only our brokers report `rocket_cluster_version`.
-        if runtime.rocket_cluster_version.is_some() {
-            continue;
+        if let Some(old_master) = inspect_candidate(admin, target, address).await? {
+            return Ok(old_master);
         }
-
-        // This is the old master. It must belong to the cluster that the spec names.
-        if let Some(other_cluster) = config
-            .get("brokerClusterName")
-            .filter(|other_cluster| *other_cluster != cluster_name)
-        {
-            return Err(format!(
-                "{address} belongs to the cluster {other_cluster}: create this RocketCluster again with that spec.clusterName"
-            ));
-        }
-
-        // Keep only the config keys that the operator changes during a takeover.
-        config.retain(|key, _| SOURCE_KEYS.contains(&key.as_str()));
-        let (start, end) = runtime
-            .commit_log_min_offset
-            .zip(runtime.commit_log_max_offset)
-            .ok_or_else(|| format!("{address} does not report the range of its log"))?;
-        let mut old_master = ObservedSourceBroker {
-            // An empty log reports -1.
-            start: start.max(0),
-            end,
-            address: address.clone(),
-            keys: config,
-            metadata: None,
-        };
-
-        // In a takeover, the old master is first *closed* (it refuses messages), and then *retired*
-        // (it gives up `MASTER_ID`). Between these two steps, check that our broker, the successor,
-        // has copied all topics and consumer offsets. `old_master.metadata` holds the result, and
-        // stays `None` at any other time.
-        if let Some(successor) = &target.successor
-            && old_master.is_closed()
-            && !old_master.is_retired()
-        {
-            old_master.metadata = Some(check_metadata_copied(admin, address, successor).await);
-        }
-        return Ok(old_master);
     }
 
     Err(format!(
         "the old name servers list no running Apache RocketMQ master for {broker_name}: start it, or check spec.broker.names"
     ))
+}
+
+/// Returns the report of the broker at `address`, which may be the old master of `target`. Returns
+/// `None` if it is one of our own brokers, as the master is after the takeover.
+async fn inspect_candidate(
+    admin: &AdminClient,
+    target: &SourceToInspect,
+    address: &str,
+) -> Result<Option<ObservedSourceBroker>, String> {
+    let describe_failure =
+        |e| format!("the old master {address} does not answer the operator: {e}");
+    let mut config = admin
+        .broker_config(address)
+        .await
+        .map_err(describe_failure)?
+        .values;
+    let runtime = admin
+        .broker_runtime_info(address)
+        .await
+        .map_err(describe_failure)?;
+
+    // Only our brokers report `rocket_cluster_version`.
+    if runtime.rocket_cluster_version.is_some() {
+        return Ok(None);
+    }
+
+    // This is the old master. It must belong to the cluster that the spec names.
+    let cluster_name = &target.cluster_name;
+    if let Some(other_cluster) = config
+        .get("brokerClusterName")
+        .filter(|other_cluster| *other_cluster != cluster_name)
+    {
+        return Err(format!(
+            "{address} belongs to the cluster {other_cluster}: create this RocketCluster again with that spec.clusterName"
+        ));
+    }
+
+    // Keep only the config keys that the operator changes during a takeover.
+    config.retain(|key, _| SOURCE_KEYS.contains(&key.as_str()));
+    let (start, end) = runtime
+        .commit_log_min_offset
+        .zip(runtime.commit_log_max_offset)
+        .ok_or_else(|| format!("{address} does not report the range of its log"))?;
+    let mut old_master = ObservedSourceBroker {
+        // An empty log reports -1.
+        start: start.max(0),
+        end,
+        address: address.to_owned(),
+        keys: config,
+        metadata: None,
+    };
+
+    // In a takeover, the old master is first *closed* (it refuses messages), and then *retired*
+    // (it gives up `MASTER_ID`). Between these two steps, check that our broker, the successor,
+    // has copied all topics and consumer offsets. `old_master.metadata` holds the result, and
+    // stays `None` at any other time.
+    if let Some(successor) = &target.successor
+        && old_master.is_closed()
+        && !old_master.is_retired()
+    {
+        old_master.metadata = Some(check_metadata_copied(admin, address, successor).await);
+    }
+    Ok(Some(old_master))
 }
 
 /// Checks that the broker `successor` has copied the topics and consumer offsets of the old master

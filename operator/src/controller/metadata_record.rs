@@ -136,10 +136,12 @@ impl MetadataRecord {
             return Err(Error::Foreign { kind, name });
         }
 
+        // Remember the volume claims that own the ConfigMap, so that the next write keeps them.
         let owners = config_map.iter().flat_map(ResourceExt::owner_references);
         let is_volume_claim =
             |owner: &&OwnerReference| owner.kind == PersistentVolumeClaim::kind(&());
         let volume_owners = owners.filter(is_volume_claim).cloned().collect();
+
         let stored_data = config_map.and_then(|map| map.data).unwrap_or_default();
         let lines = |key: &str| {
             stored_data
@@ -148,16 +150,16 @@ impl MetadataRecord {
                 .flat_map(|text| text.lines())
         };
 
-        // The record has two lists for each kind of resource:
-        // - `claims` says which tenant uses which name.
-        // - `noted_names` lists the resources that the operator deletes from the brokers once their
-        //   Kubernetes objects are missing.
-        //
-        // After a restore, an object may be missing only because it has not been restored yet. So
-        // ignore the `noted_names` of an earlier cluster with the same name. Such a cluster has
-        // another UID. The UID is read from the ConfigMap's data, because restore tools rewrite
-        // owner references.
+        // The ConfigMap may come from an earlier cluster with the same name, which has another UID.
+        // The UID is read from the ConfigMap's data, because restore tools rewrite owner
+        // references.
         let is_same_cluster = stored_data.get(CLUSTER_UID) == cluster.metadata.uid.as_ref();
+
+        // Parse the two lists that the record has for each kind of resource:
+        // - `noted_names` lists the resources that the operator deletes from the brokers once their
+        //   Kubernetes objects are missing. An earlier cluster's list is ignored, because after a
+        //   restore an object may be missing only because it has not been restored yet.
+        // - `claims` says which tenant uses which name.
         let mut record = Self::default();
         for (kind, noted_names_key, claims_key) in KEYS {
             let names = record.names_mut(kind);

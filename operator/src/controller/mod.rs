@@ -292,14 +292,18 @@ async fn reconcile_cluster(
         }
     };
 
-    // `observe` tries the cached objects first. If they are current and yield a plan that changes
-    // nothing, `observe` also returns that plan. Otherwise it reads the objects afresh, and returns
-    // no plan.
+    // Observe the cluster. If the cached objects are current and yield a plan that changes nothing,
+    // `observe` also returns that plan. Otherwise it reads the objects afresh, and returns no plan.
     let (mut snapshot, noop_plan_from_cache) = match observe(context, cluster, &validated).await {
         Ok(observation) => observation,
         Err(error) => return report_failure(context, cluster, None, error).await,
     };
+
+    // The permit limits how many reconciles use the API server at once. It is held until this
+    // reconcile ends.
     let _permit = context.acquire_permit().await;
+
+    // Make the plan.
     let mut plan = match noop_plan_from_cache {
         Some(plan) => plan,
         None => {
@@ -445,33 +449,41 @@ async fn read_snapshot(
     let namespace = &validated.namespace;
     let name = &validated.name;
 
+    // The permit limits how many reconciles use the API server at once. Hold it while the objects
+    // are read and the Secrets are reconciled.
+    let api_permit = context.acquire_permit().await;
+
     // The watches count the changes to the cluster's objects. Take that count before the read, so
     // that the cache can reject the snapshot if an object changes in the meantime.
-    let permit = context.acquire_permit().await;
     let change_count = context.snapshots.change_count(namespace, name);
     let live_objects = snapshot::read(context, validated).await?;
 
-    // Pack the objects for the cache. If the operator runs without watches, there is no change
-    // count, and nothing is cached.
-    let packed_objects = if change_count.is_some() {
+    // Compress a copy for the cache now, because `into_snapshot` consumes the objects. Without
+    // watches, the cache would miss changes, so nothing is cached.
+    let has_watches = change_count.is_some();
+    let objects_to_cache = if has_watches {
         live_objects.pack()
     } else {
         None
     };
+
     let mut snapshot = live_objects.into_snapshot(validated, &context.admin);
     snapshot.observed.is_rolling = reports_rolling(cluster.status.as_ref());
 
-    // Reconcile the Secrets, and create the admin client that uses their credentials.
-    snapshot.servers =
-        admin_with_tls_fallback(context, cluster, validated, &mut snapshot.observed).await?;
-    drop(permit);
+    // The snapshot's admin client (`servers`) has no credentials yet. Replace it with a client that
+    // has those from the cluster's Secrets.
+    let admin_client =
+        reconcile_secrets_and_build_admin(context, cluster, validated, &mut snapshot.observed)
+            .await?;
+    snapshot.servers = admin_client;
+    drop(api_permit);
 
+    // Cache the snapshot, unless the TLS Secret is unusable. Secrets are not watched, so only a
+    // fresh read can notice that the Secret has been repaired.
     if snapshot.observed.unusable_tls_secret.is_some() {
-        // Cache nothing. Secrets are not watched, so only a fresh read can notice that the TLS
-        // Secret has been repaired.
         context.snapshots.invalidate(namespace, name);
-    } else if let Some(packed_objects) = packed_objects {
-        let compressed = CompressedClusterSnapshot::new(packed_objects, &snapshot.servers);
+    } else if let Some(objects) = objects_to_cache {
+        let compressed = CompressedClusterSnapshot::new(objects, &snapshot.servers);
         context
             .snapshots
             .insert(namespace, name, change_count, &compressed);
@@ -484,7 +496,7 @@ async fn read_snapshot(
 /// If the TLS Secret that the spec names is unusable, this function records the problem in
 /// `observed`. The servers then keep their current TLS settings, and the client falls back to those
 /// settings. The fallback also fails if the current settings name the same unusable Secret.
-async fn admin_with_tls_fallback(
+async fn reconcile_secrets_and_build_admin(
     context: &ReconcileContext,
     cluster: &RocketCluster,
     validated: &ValidatedClusterSpec,
@@ -531,10 +543,12 @@ async fn execute(
 ) -> Result<PlanExecutionReport, Error> {
     let observed = &snapshot.observed;
 
-    // Update the owners of the volume claims before `apply` scales anything down. The owners decide
+    // Update the owners of the volume claims before anything is scaled down. The owners decide
     // whether a claim outlives its pod: Kubernetes keeps the claim as long as the RocketCluster is
     // one of them.
     let claim_refusal = volumes::update_claims(context, cluster, &plan.claim_updates).await?;
+
+    // Apply the Kubernetes objects, and then send the plan's requests to the running servers.
     let (changed_stateful_sets, object_refusals) =
         apply::apply(context, cluster, &plan.objects, snapshot).await?;
     let mut report = operator_executor::execute(&*snapshot.servers, plan, observed).await;
@@ -548,6 +562,7 @@ async fn execute(
         .map(|set| revision_pending_message(set));
     report.waiting.add(WaitReason::Revision, pending_revision);
 
+    // Publish a Kubernetes event for each action that the executor has reported.
     for event in &report.events {
         context
             .record_event(
@@ -567,7 +582,7 @@ async fn execute(
     report.refusals.extend(image_refusal);
     apply::prune(context, cluster, &plan.objects, snapshot).await?;
 
-    // Maintain the volumes.
+    // Maintain the volumes: expand them, replace the lost ones, and update their labels.
     let expansion = volumes::expand(context, cluster, plan, observed).await?;
     report
         .waiting

@@ -174,6 +174,7 @@ pub(super) async fn cluster_admin(
     let client = match cached.filter(|(cached_credentials, _)| *cached_credentials == credentials) {
         Some((_, client)) => client,
         None => {
+            // Only the TLS setup can fail here, so report the TLS Secret as unusable.
             let client = connect(&credentials).map_err(|error| {
                 let tls = effective_security(validated, observed).tls;
                 let tls_secret_name = tls.map(|tls| tls.secret).unwrap_or_default();
@@ -389,6 +390,8 @@ impl SecretReconciler<'_> {
         let Some(data) = self.read_or_create(&secret_name, OPAQUE, generate).await? else {
             return Ok(None);
         };
+
+        // Remember a valid password, in case the Secret is deleted later.
         check_user(&secret_name, &data)?;
         remembered_passwords.insert(namespace, cluster, generation, data.get(security::PASSWORD));
 

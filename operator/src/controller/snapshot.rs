@@ -158,14 +158,14 @@ pub(super) async fn read(
 
     add_unlabeled_claims(context, cluster, &stateful_sets, &pods, &mut claims).await?;
 
-    // The metadata record says on which broker groups each ordered topic was placed. Extract these
-    // placements. Then keep only the ConfigMaps with the managed-by label, which removes the
-    // metadata record from the list.
+    // The metadata record says on which broker groups each ordered topic was placed.
     let metadata_record = config_maps
         .iter()
         .find(|map| map.name_any() == names::metadata_record(&cluster.name));
     let topic_placements =
         metadata_record.and_then(|map| map.data.as_ref()?.get(PLACEMENTS).cloned());
+
+    // Keep only the ConfigMaps with the managed-by label, which drops the metadata record.
     config_maps.retain(|map| {
         map.labels()
             .get(LABEL_MANAGED_BY)
@@ -236,22 +236,7 @@ fn observed_claim(claim: &PersistentVolumeClaim, pods: &[Pod]) -> Option<(String
     let pod_name = claim_name.strip_prefix(CLAIM)?.strip_prefix('-')?;
     let pod = pods.iter().find(|pod| pod.name_any() == pod_name);
 
-    let mut conditions = claim
-        .status
-        .iter()
-        .flat_map(|s| s.conditions.iter().flatten());
-    let pending_resize = conditions.find(|c| c.type_ == FILE_SYSTEM_RESIZE_PENDING);
-    // After a volume has grown, its claim has the condition `pending_resize` until the kubelet has
-    // expanded the file system. The kubelet should do so while the volume is mounted. If the
-    // kubelet has not done so in time, the pod must restart to mount the volume again. A restart
-    // cannot help a pod that was created after the volume grew.
-    let needs_remount = pending_resize
-        .and_then(|condition| condition.last_transition_time.as_ref())
-        .zip(pod.and_then(|pod| pod.metadata.creation_timestamp.as_ref()))
-        .is_some_and(|(pending_since, pod_created_at)| {
-            let waited_seconds = super::status::now().0.as_second() - pending_since.0.as_second();
-            pod_created_at <= pending_since && waited_seconds >= ONLINE_RESIZE_SECONDS
-        });
+    let needs_remount = pod.is_some_and(|pod| needs_remount(claim, pod));
 
     // The claim's size is the larger of its requested size and its capacity. The capacity can
     // exceed the request, because the operator does not raise the request of a volume that is
@@ -278,6 +263,29 @@ fn observed_claim(claim: &PersistentVolumeClaim, pods: &[Pod]) -> Option<(String
             .and_then(|spec| spec.storage_class_name.clone()),
     };
     Some((pod_name.to_owned(), observed))
+}
+
+/// Whether `pod` must restart so that the file system on its grown volume `claim` is expanded.
+///
+/// The kubelet should expand the file system while the volume is mounted. If it has not done so in
+/// time, the pod has to mount the volume again.
+fn needs_remount(claim: &PersistentVolumeClaim, pod: &Pod) -> bool {
+    // The claim has this condition from when the volume has grown until the file system has.
+    let mut conditions = claim
+        .status
+        .iter()
+        .flat_map(|s| s.conditions.iter().flatten());
+    let pending_resize = conditions.find(|c| c.type_ == FILE_SYSTEM_RESIZE_PENDING);
+    let Some(pending_since) = pending_resize.and_then(|c| c.last_transition_time.as_ref()) else {
+        return false;
+    };
+    let Some(pod_created_at) = pod.metadata.creation_timestamp.as_ref() else {
+        return false;
+    };
+
+    // A restart cannot help a pod that was created after the volume grew.
+    let waited_seconds = super::status::now().0.as_second() - pending_since.0.as_second();
+    pod_created_at <= pending_since && waited_seconds >= ONLINE_RESIZE_SECONDS
 }
 
 fn retain_owned<K: Resource>(cluster: &ValidatedClusterSpec, mut objects: Vec<K>) -> Vec<K> {
@@ -321,8 +329,10 @@ impl LiveKubeObjects {
         let config_maps = metadata_by_name(&self.config_maps);
         let sets = self.stateful_sets.iter().map(|set| &set.metadata);
         let records = StatefulSetRecord::read_all(sets.chain(config_maps.values()));
-        let pods = &self.pods;
 
+        // Fields that the objects do not determine, such as `sources` and `may_apply_update`, start
+        // empty or false. Later steps of the reconcile set them.
+        let pods = &self.pods;
         let mut observed = ObservedCluster {
             sources: BTreeMap::new(),
             now: super::status::now().0,

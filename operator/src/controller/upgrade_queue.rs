@@ -67,13 +67,14 @@ pub(super) async fn try_start(
         }
     }
 
-    // Check whether it is this cluster's turn in the queue. `fleet_cache` is the cached list of all
-    // clusters. The lock on that cache keeps two clusters from starting at the same time, because
-    // it is held until this cluster's status announces the update. A lock in this process is
-    // enough, because only one replica of the operator is the leader.
+    // `fleet_cache` is the cached list of all clusters. Hold its lock until this cluster's status
+    // announces the update, so that no two clusters start at the same time. A lock in this process
+    // is enough, because only one replica of the operator is the leader.
     let namespace = cluster.namespace().unwrap_or_default();
     let name = cluster.name_any();
     let mut fleet_cache = context.fleet.lock().await;
+
+    // Wait unless it is this cluster's turn in the queue.
     if !is_update_forced {
         update.blocker =
             find_queue_blocker(context, &mut fleet_cache, &namespace, &name, &update.to).await?;

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams, Preconditions};
 use kube::runtime::events::EventType;
 use kube::{Api, ResourceExt};
@@ -79,26 +80,9 @@ pub(super) async fn label(
     let mut first_refusal = None;
     let claims = observed.claims.values().filter(|c| !c.is_terminating());
     for meta in claims.map(|claim| &claim.metadata) {
-        let old_spec_keys = meta
-            .annotations
-            .as_ref()
-            .and_then(|annotations| annotations.get(ANNOTATION_LABELS))
-            .map_or("", String::as_str);
-        let has_label =
-            |(key, value)| meta.labels.as_ref().and_then(|labels| labels.get(key)) == Some(value);
-        if old_spec_keys == spec_keys && desired_labels.iter().all(has_label) {
+        let Some(patch) = label_patch(meta, &desired_labels, &spec_keys) else {
             continue;
-        }
-
-        // Build a merge patch, in which null removes an entry. A label that has been dropped from
-        // the spec gets null. The annotation gets null if the spec has no labels.
-        let all_keys = old_spec_keys
-            .split_terminator(',')
-            .chain(desired_labels.keys().map(String::as_str));
-        let labels: BTreeMap<_, _> = all_keys.map(|key| (key, desired_labels.get(key))).collect();
-        let annotations = json!({ANNOTATION_LABELS: (!spec_keys.is_empty()).then_some(&spec_keys)});
-        let patch =
-            json!({"metadata": {"uid": meta.uid, "labels": labels, "annotations": annotations}});
+        };
 
         let name = meta.name.as_deref().unwrap_or_default();
         let remedy = "allow this change, or change spec.labels";
@@ -106,6 +90,34 @@ pub(super) async fn label(
         first_refusal = first_refusal.or(refusal);
     }
     Ok(first_refusal)
+}
+
+/// Returns the merge patch that gives a claim the `desired_labels`, or `None` if the claim is up to
+/// date. `spec_keys` is the comma-separated list of the label keys that come from the spec.
+fn label_patch(
+    meta: &ObjectMeta,
+    desired_labels: &BTreeMap<String, String>,
+    spec_keys: &str,
+) -> Option<Value> {
+    let old_spec_keys = meta
+        .annotations
+        .as_ref()
+        .and_then(|annotations| annotations.get(ANNOTATION_LABELS))
+        .map_or("", String::as_str);
+    let has_label =
+        |(key, value)| meta.labels.as_ref().and_then(|labels| labels.get(key)) == Some(value);
+    if old_spec_keys == spec_keys && desired_labels.iter().all(has_label) {
+        return None;
+    }
+
+    // In a merge patch, null removes an entry. A label that has been dropped from the spec gets
+    // null. The annotation gets null if the spec has no labels.
+    let all_keys = old_spec_keys
+        .split_terminator(',')
+        .chain(desired_labels.keys().map(String::as_str));
+    let labels: BTreeMap<_, _> = all_keys.map(|key| (key, desired_labels.get(key))).collect();
+    let annotations = json!({ANNOTATION_LABELS: (!spec_keys.is_empty()).then_some(spec_keys)});
+    Some(json!({"metadata": {"uid": meta.uid, "labels": labels, "annotations": annotations}}))
 }
 
 /// Changes the owners and annotations of volume claims. If Kubernetes refuses some of the changes,
@@ -402,6 +414,7 @@ async fn recreate_stateful_set(
         tokio::time::sleep(RELEASE_POLL_INTERVAL).await;
     }
 
+    // Create the new StatefulSet.
     let mut set = desired_set.clone();
     if let Some(spec) = &mut set.spec {
         spec.volume_claim_templates = Some(expansion.claims.clone());

@@ -188,36 +188,38 @@ impl BackupSourceStore {
         repository: &BackupRepository,
         now_ms: i64,
     ) -> Result<Option<BackupCreateOutcome>, BackupError> {
-        let root = self.root.clone();
-        let commit_log = self.commit_log_dir.clone();
-        // Read the store's metadata files first, and then the extent of the log. In this order, the
-        // saved log contains every message that the saved consumer offsets point to.
-        let (log, metadata_files, extent) = blocking(move || {
-            let log = ReadOnlyCommitLog::open(&root, commit_log.as_deref())?;
-            let (metadata_files, extent) = read_store_state(&root, &log)?;
-            Ok::<_, BackupError>((log, metadata_files, extent))
-        })
-        .await?;
-
+        let (log, metadata_files, extent) = self.read_store().await?;
         let empty_manifest = BackupManifest::default();
         let last_manifest = self
             .last_backup
             .as_ref()
             .map_or(&empty_manifest, |(_, manifest)| manifest);
-        let mut new_manifest = BackupManifest {
-            version: VERSION,
-            dledger: log.is_dledger(),
-            // Backups are ordered by time, so the new backup must be later than the last backup,
-            // even if the clock was set back.
-            time: now_ms.max(last_manifest.time + 1),
-            ..BackupManifest::default()
-        };
+
+        // Reject a store with a different log. Record the conflict in the repository, so that later
+        // attempts still reject the store when retention has made a comparison impossible.
+        let continuity = compare_logs(repository, &log, &extent, last_manifest).await?;
+        let is_same_log = self
+            .is_same_log(repository, &log, &extent, last_manifest, &continuity)
+            .await?;
+        if !is_same_log {
+            self.last_backup_by_this_process = None;
+            repository.mark_conflict(last_manifest).await?;
+            return Err(BackupError::OtherLog {
+                url: repository.url(),
+                path: self.root.clone(),
+            });
+        }
 
         // Count the parts of the last backup that still match the store's log. Also find the range,
         // if any, that retention deleted before it could be saved.
-        let continuity = compare_logs(repository, &log, &extent, last_manifest).await?;
         let (valid_part_count, expired_unsaved_range) = match continuity {
             BackupLogContinuity::Continues(part_count) => (part_count, None),
+            BackupLogContinuity::Diverged => (0, None),
+            BackupLogContinuity::SavedLogExpired => {
+                let gap = last_manifest.end_phy_offset..extent.range.start;
+                (0, (!gap.is_empty()).then_some(gap))
+            }
+            // The last backup has more of the log than the store, so there is nothing to save.
             BackupLogContinuity::StoreLags => {
                 self.last_backup_by_this_process = None;
                 return Ok(Some(BackupCreateOutcome {
@@ -228,42 +230,9 @@ impl BackupSourceStore {
                     lagging_store_end_phy_offset: Some(extent.range.end),
                 }));
             }
-            // Retention has deleted the whole saved range from the store, so the saved log and the
-            // store's log cannot be compared. Assume that they are the same log if the last backup
-            // is known to come from this store, or if no earlier attempt has recorded a conflict.
-            BackupLogContinuity::SavedLogExpired
-                if self.is_newest_backup_of_this_store()
-                    || !repository.has_conflict(last_manifest).await? =>
-            {
-                let gap = last_manifest.end_phy_offset..extent.range.start;
-                (0, (!gap.is_empty()).then_some(gap))
-            }
-            // No saved part matches, but both logs start with the same record. So the store has the
-            // same log as the backup, but was truncated within the first saved part.
-            BackupLogContinuity::Diverged
-                if starts_with_same_record(repository, &log, &extent, last_manifest).await? =>
-            {
-                (0, None)
-            }
-            // This is a conflict. Record it in the repository, so that later attempts still reject
-            // the store when retention has made a comparison impossible.
-            BackupLogContinuity::SavedLogExpired | BackupLogContinuity::Diverged => {
-                self.last_backup_by_this_process = None;
-                repository.mark_conflict(last_manifest).await?;
-                return Err(BackupError::OtherLog {
-                    url: repository.url(),
-                    path: self.root.clone(),
-                });
-            }
         };
-
-        // If some saved parts are no longer valid, the log has a gap or was truncated. The new
-        // backup then begins a new series of continuous backups.
-        new_manifest.continuous_since = if valid_part_count < last_manifest.log.len() {
-            new_manifest.time
-        } else {
-            last_manifest.continuous_since
-        };
+        let mut new_manifest =
+            begin_manifest(last_manifest, valid_part_count, log.is_dledger(), now_ms);
 
         // Check whether the repository has lost objects of the last backup. Check at once if this
         // process has not yet made or confirmed a backup, and otherwise periodically.
@@ -307,6 +276,7 @@ impl BackupSourceStore {
             self.last_object_reupload_ms = now_ms;
         }
 
+        // Upload the ranges of the log that no reused part covers.
         let Some(new_log_bytes) = upload_rest_of_log(
             repository,
             log,
@@ -320,6 +290,80 @@ impl BackupSourceStore {
         };
         uploaded_bytes += new_log_bytes;
 
+        // The manifest is written last, so that the backup is either complete or does not exist.
+        self.write_manifest_if_changed(
+            repository,
+            new_manifest,
+            uploaded_bytes,
+            expired_unsaved_range,
+        )
+        .await
+        .map(Some)
+    }
+
+    /// Opens the store's log, and reads the metadata files and the durable range of the log.
+    ///
+    /// The files are read before the range. In this order, the saved log contains every message
+    /// that the saved consumer offsets point to.
+    async fn read_store(
+        &self,
+    ) -> Result<
+        (
+            ReadOnlyCommitLog,
+            BTreeMap<String, Vec<u8>>,
+            DurableCommitLogRange,
+        ),
+        BackupError,
+    > {
+        let root = self.root.clone();
+        let commit_log = self.commit_log_dir.clone();
+        blocking(move || {
+            let log = ReadOnlyCommitLog::open(&root, commit_log.as_deref())?;
+            let (metadata_files, extent) = read_store_state(&root, &log)?;
+            Ok::<_, BackupError>((log, metadata_files, extent))
+        })
+        .await
+    }
+
+    /// Whether the backup `last_manifest` was made from the store's `log`, and not from a different
+    /// commit log. `continuity` is the result of [`compare_logs`].
+    async fn is_same_log(
+        &self,
+        repository: &BackupRepository,
+        log: &ReadOnlyCommitLog,
+        extent: &DurableCommitLogRange,
+        last_manifest: &BackupManifest,
+        continuity: &BackupLogContinuity,
+    ) -> Result<bool, BackupError> {
+        match continuity {
+            BackupLogContinuity::Continues(_) | BackupLogContinuity::StoreLags => Ok(true),
+            // Retention has deleted the whole saved range from the store, so the saved log and the
+            // store's log cannot be compared. Assume that they are the same log if the last backup
+            // is known to come from this store, or if no earlier attempt has recorded a conflict.
+            BackupLogContinuity::SavedLogExpired => Ok(self.is_newest_backup_of_this_store()
+                || !repository.has_conflict(last_manifest).await?),
+            // No saved part matches. If both logs start with the same record, the store has the
+            // same log as the backup, but was truncated within the first saved part.
+            BackupLogContinuity::Diverged => {
+                starts_with_same_record(repository, log, extent, last_manifest).await
+            }
+        }
+    }
+
+    /// Completes a backup by writing `new_manifest`, unless nothing has changed since the last
+    /// backup. `uploaded_bytes` and `expired_unsaved_range` are needed only for the outcome.
+    async fn write_manifest_if_changed(
+        &mut self,
+        repository: &BackupRepository,
+        new_manifest: BackupManifest,
+        mut uploaded_bytes: u64,
+        expired_unsaved_range: Option<Range<u64>>,
+    ) -> Result<BackupCreateOutcome, BackupError> {
+        let empty_manifest = BackupManifest::default();
+        let last_manifest = self
+            .last_backup
+            .as_ref()
+            .map_or(&empty_manifest, |(_, manifest)| manifest);
         let outcome_of = |manifest: &BackupManifest, uploaded_bytes| BackupCreateOutcome {
             time_ms: manifest.time,
             uploaded_bytes,
@@ -338,10 +382,9 @@ impl BackupSourceStore {
             let outcome = outcome_of(last_manifest, uploaded_bytes);
             self.last_backup_by_this_process =
                 self.last_backup.as_ref().map(|(name, _)| name.clone());
-            return Ok(Some(outcome));
+            return Ok(outcome);
         }
 
-        // The manifest is written last, so that the backup is either complete or does not exist.
         let (name, bytes) = new_manifest.encode().map_err(BackupError::Encode)?;
         uploaded_bytes += bytes.len() as u64;
         repository.put(&name, bytes).await?;
@@ -349,7 +392,36 @@ impl BackupSourceStore {
         let outcome = outcome_of(&new_manifest, uploaded_bytes);
         self.last_backup_by_this_process = Some(name.clone());
         self.last_backup = Some((name, new_manifest));
-        Ok(Some(outcome))
+        Ok(outcome)
+    }
+}
+
+/// Returns the manifest of the backup that follows `last`, still without files and without a log.
+/// `valid_part_count` is the number of parts of `last` that still match the store's log.
+fn begin_manifest(
+    last: &BackupManifest,
+    valid_part_count: usize,
+    is_dledger: bool,
+    now_ms: i64,
+) -> BackupManifest {
+    // Backups are ordered by time, so the new backup must be later than the last backup, even if
+    // the clock was set back.
+    let time = now_ms.max(last.time + 1);
+
+    // If some saved parts are no longer valid, the log has a gap or was truncated. The new backup
+    // then begins a new series of continuous backups.
+    let continuous_since = if valid_part_count < last.log.len() {
+        time
+    } else {
+        last.continuous_since
+    };
+
+    BackupManifest {
+        version: VERSION,
+        dledger: is_dledger,
+        time,
+        continuous_since,
+        ..BackupManifest::default()
     }
 }
 
@@ -562,6 +634,8 @@ async fn is_prefix_of_backup(
     else {
         return Ok(false);
     };
+
+    // Logs with different file sizes count as different logs.
     if extent.segment_size != segment_size {
         return Ok(false);
     }
@@ -577,6 +651,7 @@ async fn is_prefix_of_backup(
     let saved_bytes = repository.get_range(&part.name(), range_in_part).await?;
     let log = log.clone();
     let store_bytes = blocking(move || log.read(segment_size, store_range)).await?;
+    // `read` returns `None` if the store does not have the log file with these bytes.
     let Some(store_bytes) = store_bytes else {
         return Ok(false);
     };
@@ -637,6 +712,8 @@ fn check_continuity(
     if last_backup.log.is_empty() {
         return Ok(BackupLogContinuity::Continues(0));
     }
+
+    // Logs with different file sizes count as different logs.
     let segment_size = last_backup.segment_size;
     if extent.segment_size != segment_size {
         return Ok(BackupLogContinuity::Diverged);

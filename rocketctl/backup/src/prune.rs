@@ -34,24 +34,14 @@ pub(crate) async fn prune_from(
     restorable_since_ms: i64,
     now_ms: i64,
 ) -> Result<BackupPruneSummary, BackupError> {
-    // Remove the backup names that have expired, and collect the manifests of the backups that
-    // still have a name.
-    let mut named_manifests = BTreeSet::new();
-    for name in repository.names().await? {
-        let Some(backup) = repository.named(&name).await? else {
-            continue;
-        };
-        if backup.keep_until.is_some_and(|until| until < now_ms) {
-            repository.remove_name(&name).await?;
-        } else {
-            named_manifests.insert(backup.manifest);
-        }
-    }
+    let named_manifests = remove_expired_names(repository, now_ms).await?;
+
+    // List the backups, oldest first, without those that must stay untouched.
+    let mut manifest_keys = repository.manifests(None).await?;
+    manifest_keys.retain(|key| BackupManifest::time_of(key) >= Some(untouched_before_ms));
 
     // Find the oldest backup that a restore to `restorable_since_ms` needs. If all backups are
     // newer than `restorable_since_ms`, there is nothing to delete.
-    let mut manifest_keys = repository.manifests(None).await?;
-    manifest_keys.retain(|key| BackupManifest::time_of(key) >= Some(untouched_before_ms));
     let times: Vec<i64> = manifest_keys
         .iter()
         .filter_map(|key| BackupManifest::time_of(key))
@@ -77,9 +67,9 @@ pub(crate) async fn prune_from(
         repository.delete(key).await?;
     }
 
-    // Delete the objects that none of the remaining backups uses. `plan::unused` does not need the
-    // backups after `oldest_needed`. It considers only objects older than `oldest_needed`, and a
-    // later backup uses such an object only if `oldest_needed` uses it too.
+    // Delete the objects that none of the remaining backups uses. `plan::unused` considers only
+    // objects older than `oldest_needed`. A later backup uses such an object only if
+    // `oldest_needed` uses it too, so the later backups need not be read.
     let mut objects = repository.list("objects", None).await?;
     objects.retain(|name| object_time(name) >= Some(untouched_before_ms));
     let unused = plan::unused(
@@ -95,4 +85,24 @@ pub(crate) async fn prune_from(
         deleted_backup_count: manifests_to_delete.len(),
         deleted_object_count: unused.len(),
     })
+}
+
+/// Removes the backup names that have expired. Returns the keys of the manifests that still have a
+/// name.
+async fn remove_expired_names(
+    repository: &BackupRepository,
+    now_ms: i64,
+) -> Result<BTreeSet<String>, BackupError> {
+    let mut named_manifests = BTreeSet::new();
+    for name in repository.names().await? {
+        let Some(backup) = repository.named(&name).await? else {
+            continue;
+        };
+        if backup.keep_until.is_some_and(|until| until < now_ms) {
+            repository.remove_name(&name).await?;
+        } else {
+            named_manifests.insert(backup.manifest);
+        }
+    }
+    Ok(named_manifests)
 }

@@ -151,6 +151,8 @@ async fn find_manifests(
             url: repository.url(),
         });
     }
+
+    // Choose both backups by their times. The choice of the log backup is refined below.
     let (metadata_index, log_index) =
         plan::choose_metadata_and_log(&times, at_ms).ok_or_else(|| BackupError::TooOld {
             url: repository.url(),
@@ -166,6 +168,8 @@ async fn find_manifests(
     else {
         return Ok((metadata_backup.clone(), metadata_backup));
     };
+
+    // Use both backups if their logs join without a gap.
     let has_gap = log_backup.start() > metadata_backup.end_phy_offset;
     if !has_gap {
         return Ok((metadata_backup, log_backup));
@@ -387,10 +391,13 @@ async fn verify_log(
     manifest: &BackupManifest,
     summary: &mut BackupVerifySummary,
 ) -> Result<(), BackupError> {
+    // Two checks run concurrently. `check_records` runs on a blocking thread, and checks the
+    // records in the parts that it receives over the channel.
     let (sender, receiver) = mpsc::channel(1);
     let owned_manifest = manifest.clone();
     let check_records = blocking(move || records::find_corrupted(&owned_manifest, receiver));
 
+    // `check_parts` downloads and counts each part, and passes the intact parts on, in order.
     let check_parts = async {
         let mut sender = Some(sender);
         let mut downloads = futures::stream::iter(&manifest.log)
@@ -400,11 +407,12 @@ async fn verify_log(
         while let Some((part, result)) = downloads.next().await {
             let start = part.start_phy_offset;
             match (summary.count(result)?, &sender) {
-                // The send fails if the check of the records has already found enough.
+                // Ignore a failed send: `check_records` stops early once it has found enough.
                 (Some(bytes), Some(sender)) => {
                     let _ = sender.send(DownloadedPart { start, bytes }).await;
                 }
-                // The records after a damaged part are not checked.
+                // This part or an earlier part is damaged. Close the channel, so that the records
+                // after the damage are not checked.
                 _ => sender = None,
             }
         }
@@ -429,28 +437,12 @@ pub async fn restore(
     member: Option<&str>,
 ) -> Result<RestoreSummary, BackupError> {
     let point = point.into();
-    let at_ms = match point {
-        RestorePoint::Time(time) => Some(time),
-        RestorePoint::Newest | RestorePoint::Name(_) => None,
-    };
 
     // The topics, groups and offsets come from `metadata_backup`. The messages come from
     // `log_backup`, which may be a later backup.
     let (metadata_backup, log_backup) = find_manifests(from, &point).await?;
 
-    // `member` is required for a dledger log, and forbidden for any other log. It becomes part of a
-    // directory name, so it must not contain a path separator.
-    let url = || from.url();
-    let log_directory = match (member, log_backup.dledger) {
-        (None, false) => "commitlog".to_owned(),
-        (Some(id), true) => format!("dledger-{id}"),
-        (None, true) => return Err(BackupError::OfGroup { url: url() }),
-        (Some(_), false) => return Err(BackupError::NotOfGroup { url: url() }),
-    };
-    if !is_file_name(&log_directory) {
-        let invalid = io::ErrorKind::InvalidFilename.into();
-        return Err(BackupError::io("create", to.join(log_directory))(invalid));
-    }
+    let log_directory = log_directory_name(from, &log_backup, member, to)?;
 
     // Download everything into the staging directory.
     let staging_dir = prepare_staging_dir(to)?;
@@ -460,6 +452,10 @@ pub async fn restore(
     restored_bytes += download_log(from, &log_backup, &log_path).await?;
 
     // Cut the log at the requested time, and prepare a dledger log for its new group.
+    let at_ms = match point {
+        RestorePoint::Time(time) => Some(time),
+        RestorePoint::Newest | RestorePoint::Name(_) => None,
+    };
     let end_phy_offset = if log_backup.log.is_empty() {
         log_backup.end_phy_offset
     } else {
@@ -480,6 +476,29 @@ pub async fn restore(
         end_phy_offset,
         restored_bytes,
     })
+}
+
+/// Returns the name of the directory in the store `to` into which the log of `log_backup` is
+/// restored. `member` is required for a dledger log, and forbidden for any other log.
+fn log_directory_name(
+    from: &BackupRepository,
+    log_backup: &BackupManifest,
+    member: Option<&str>,
+    to: &Path,
+) -> Result<String, BackupError> {
+    let name = match (member, log_backup.dledger) {
+        (None, false) => "commitlog".to_owned(),
+        (Some(id), true) => format!("dledger-{id}"),
+        (None, true) => return Err(BackupError::OfGroup { url: from.url() }),
+        (Some(_), false) => return Err(BackupError::NotOfGroup { url: from.url() }),
+    };
+
+    // `member` has become part of the name, so it must not contain a path separator.
+    if !is_file_name(&name) {
+        let invalid = io::ErrorKind::InvalidFilename.into();
+        return Err(BackupError::io("create", to.join(name))(invalid));
+    }
+    Ok(name)
 }
 
 /// Writes the metadata files of `metadata_backup` (everything but the commit log) below

@@ -75,18 +75,7 @@ impl S3Settings {
         #[expect(deprecated, reason = "ring has no post-quantum key exchange")]
         let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
 
-        // Trust the private CAs of the settings, in addition to the system's certificates.
-        let mut roots = match self.values.get(AUTHORITIES) {
-            Some(text) => Certificate::from_pem_bundle(text.as_bytes())?,
-            None => Vec::new(),
-        };
-        if rustls_native_certs::load_native_certs().certs.is_empty() {
-            // The system has no certificates, as in our container image. Use the built-in public
-            // roots.
-            let public = webpki_root_certs::TLS_SERVER_ROOT_CERTS.iter();
-            roots.extend(public.filter_map(|root| Certificate::from_der(root).ok()));
-        }
-
+        let roots = self.additional_root_certificates()?;
         let options = roots.into_iter().fold(
             ClientOptions::new().with_timeout(REQUEST_TIMEOUT),
             ClientOptions::with_root_certificate,
@@ -110,6 +99,7 @@ impl S3Settings {
             }
         }
 
+        // With an access key, the client needs nothing else.
         let builder = builder.with_url(url);
         let client = builder.clone().build()?;
         if self.values.contains_key("AWS_ACCESS_KEY_ID") {
@@ -128,6 +118,23 @@ impl S3Settings {
         };
         let wrapper = RoleCredentialProvider(role_provider);
         builder.with_credentials(Arc::new(wrapper)).build()
+    }
+
+    /// Returns the CA certificates to trust in addition to the system's certificates: the private
+    /// CAs of the settings and, if the system has no certificates, the built-in public roots.
+    fn additional_root_certificates(&self) -> object_store::Result<Vec<Certificate>> {
+        let mut roots = match self.values.get(AUTHORITIES) {
+            Some(text) => Certificate::from_pem_bundle(text.as_bytes())?,
+            None => Vec::new(),
+        };
+        if rustls_native_certs::load_native_certs().certs.is_empty() {
+            // The system has no certificates, as in our container image. Use the built-in public
+            // roots.
+            let public = webpki_root_certs::TLS_SERVER_ROOT_CERTS.iter();
+            roots.extend(public.filter_map(|root| Certificate::from_der(root).ok()));
+        }
+
+        Ok(roots)
     }
 }
 

@@ -958,22 +958,16 @@ impl CacheReader {
         let mut requests = Vec::new();
         for (topic, response) in topics.iter().zip(&routes) {
             requests.push(async move {
-                // The outer `Option` is `None` if no name server has answered. The inner one is `None`
-                // if the topic has no route.
-                let answer = response.value.as_deref()?;
-                let route_if_any = answer.as_ref();
-                self.sum_dead_letters(topic, route_if_any, stats_ttl).await
+                // The summary is unknown if no name server has answered.
+                let route_if_any = response.value.as_deref()?;
+                self.sum_dead_letters(topic, route_if_any.as_ref(), stats_ttl)
+                    .await
             });
         }
         let summaries = join_all(requests).await;
 
-        Some(
-            groups
-                .into_iter()
-                .map(str::to_owned)
-                .zip(summaries)
-                .collect(),
-        )
+        let group_names = groups.into_iter().map(str::to_owned);
+        Some(group_names.zip(summaries).collect())
     }
 
     /// Sums the messages of a dead-letter topic over the brokers in its route. A topic without a

@@ -125,6 +125,7 @@ pub(crate) async fn overview(cache: &CacheReader) -> ConsumerOverview {
     }
     stats_by_group.retain(|group, _| !is_system_group(group));
 
+    // Build the status of each group, and put the most urgent groups first.
     let now_ms = now_ms();
     let mut groups = Vec::new();
     for (name, stats) in &stats_by_group {

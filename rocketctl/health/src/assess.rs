@@ -44,8 +44,8 @@ pub struct ServerCounts {
 
 /// Assesses the health of a cluster. A server whose response is still pending causes no finding.
 pub fn assess(cluster: &ClusterObservation) -> ClusterHealth {
-    // Each name server was asked which broker groups are no longer registered. The result of that
-    // request also shows whether the name server is up.
+    // The probe of a name server asks which broker groups are no longer registered. Its result also
+    // shows whether the name server is up.
     let name_server_probes = || {
         cluster
             .name_servers
@@ -54,27 +54,18 @@ pub fn assess(cluster: &ClusterObservation) -> ClusterHealth {
     };
     let brokers = || cluster.broker_groups.iter().flat_map(|g| &g.brokers);
 
+    let missing_groups = missing_broker_groups(cluster);
+    let is_complete = name_server_probes().all(|probe| *probe != ProbeResult::Pending)
+        && brokers().all(|broker| broker.state != ProbeResult::Pending);
+
+    // Report the name servers first. If no name server is known, or all of them are down, report a
+    // single finding instead of one for each server.
     let down_name_servers = Vec::from_iter(
         cluster
             .name_servers
             .iter()
             .filter(|server| server.missing_broker_groups == ProbeResult::Unresponsive),
     );
-
-    // `cluster.broker_groups` lists only the groups that have a registered broker. A group is
-    // missing if a name server reports it as missing and it is not in that list.
-    let missing_groups = BTreeSet::from_iter(
-        name_server_probes()
-            .filter_map(ProbeResult::ok)
-            .flatten()
-            .filter(|name| !cluster.broker_groups.iter().any(|g| g.name == **name)),
-    );
-
-    let is_complete = name_server_probes().all(|probe| *probe != ProbeResult::Pending)
-        && brokers().all(|broker| broker.state != ProbeResult::Pending);
-
-    // Report the name servers first. If no name server is known, or all of them are down, report a
-    // single finding instead of one for each server.
     let mut findings = Vec::new();
     if down_name_servers.len() == cluster.name_servers.len() {
         findings.push(Finding::new(Reason::NoNameServer, &[]));
@@ -90,6 +81,7 @@ pub fn assess(cluster: &ClusterObservation) -> ClusterHealth {
         }
     }
 
+    // Then report the broker groups and the consumer groups.
     for name in &missing_groups {
         findings.push(Finding::new(Reason::BrokerGroupMissing, &[name]));
     }
@@ -107,6 +99,7 @@ pub fn assess(cluster: &ClusterObservation) -> ClusterHealth {
     // Put the most severe finding first.
     findings.sort_by_key(|finding| Reverse(finding.description.severity));
 
+    // The size of a missing group is unknown, so that group counts as one expected broker.
     let expected_brokers: usize = cluster.broker_groups.iter().map(expected_size).sum();
     ClusterHealth {
         severity: findings.first().map(|worst| worst.description.severity),
@@ -123,6 +116,19 @@ pub fn assess(cluster: &ClusterObservation) -> ClusterHealth {
         },
         findings,
     }
+}
+
+/// Returns the broker groups that a name server reports as missing, and of which no broker is
+/// registered. `cluster.broker_groups` lists the groups that have a registered broker.
+fn missing_broker_groups(cluster: &ClusterObservation) -> BTreeSet<&String> {
+    let is_registered = |name: &String| cluster.broker_groups.iter().any(|g| g.name == *name);
+    cluster
+        .name_servers
+        .iter()
+        .filter_map(|server| server.missing_broker_groups.ok())
+        .flatten()
+        .filter(|name| !is_registered(name))
+        .collect()
 }
 
 fn assess_consumer_group(group: &ConsumerGroupObservation) -> Vec<Finding> {

@@ -239,6 +239,8 @@ fn message_loss(key: &str, old: &str, new: &str) -> Option<MessageLoss> {
     let is_lower = number(new)
         .zip(number(old))
         .is_some_and(|(new, old)| new < old);
+
+    // A permission that is not a number counts as readable, and a negative number as unreadable.
     let is_readable =
         |perm: &str| number(perm).is_none_or(|p| p.max(0) & i64::from(PERM_READ) != 0);
 

@@ -109,6 +109,10 @@ async fn broker_rows(admin: &AdminClient) -> Result<Vec<ClusterListBrokerRow>> {
 
                 // If a broker does not report whether it acts as a master, show it as active as
                 // long as it has returned any statistics.
+                let active = stats
+                    .is_acting_as_master
+                    .unwrap_or(!stats.raw_table.is_empty());
+
                 rows.push(ClusterListBrokerRow {
                     cluster: cluster.clone(),
                     broker_name: group.broker_name.clone(),
@@ -119,9 +123,7 @@ async fn broker_rows(admin: &AdminClient) -> Result<Vec<ClusterListBrokerRow>> {
                     in_tps: stats.put_tps,
                     out_tps: stats.get_tps,
                     disk_ratio: stats.commit_log_disk_ratio,
-                    active: stats
-                        .is_acting_as_master
-                        .unwrap_or(!stats.raw_table.is_empty()),
+                    active,
                     failure,
                 });
             }

@@ -9,7 +9,7 @@ use clap::Args;
 use futures::future::join_all;
 use protocol::body::{DLedgerState, DLedgerStatus};
 use protocol::controller::{
-    BrokerGroupFailoverStatus, BrokerGroupState, ReplicaFailoverStatus, ReplicaId,
+    BrokerGroupFailoverStatus, BrokerGroupState, ReplicaAddresses, ReplicaFailoverStatus, ReplicaId,
 };
 use protocol::response_code::{self, REQUEST_CODE_NOT_SUPPORTED};
 use protocol::wording::and_list;
@@ -118,18 +118,7 @@ pub(crate) async fn promote(admin: &AdminClient, args: &PromoteToMasterArgs) -> 
 
     // Either the group is in controller mode, or no member has reported a mode. Look the group up
     // at the controller, because the name servers may not list a group that has no master.
-    let controller_groups = match admin.controller_groups().await {
-        Ok(groups) => groups,
-        // The name servers do not run a controller. That is no error here, because no member has
-        // reported that it uses a controller.
-        Err(error)
-            if error.code() == Some(REQUEST_CODE_NOT_SUPPORTED)
-                && !reported_modes.uses_controller =>
-        {
-            Vec::new()
-        }
-        Err(error) => return Err(error.into()),
-    };
+    let controller_groups = groups_at_controller(admin, reported_modes.uses_controller).await?;
 
     // Fail if the controller does not know the group. If a member could not be queried above,
     // report that error, because it is more informative than "no such broker".
@@ -142,6 +131,7 @@ pub(crate) async fn promote(admin: &AdminClient, args: &PromoteToMasterArgs) -> 
         });
     };
 
+    // Hold the election, and wait until the new master has registered with the name servers.
     let member_to_elect = member_name
         .map(|name| member_id(status, name))
         .transpose()?;
@@ -154,6 +144,23 @@ pub(crate) async fn promote(admin: &AdminClient, args: &PromoteToMasterArgs) -> 
     .await?;
     await_registration(admin, &status.broker_name, &address).await;
     Ok(())
+}
+
+/// Returns the broker groups that the controller knows. If the name servers run no controller, the
+/// list is empty, unless `is_controller_expected` makes that an error.
+async fn groups_at_controller(
+    admin: &AdminClient,
+    is_controller_expected: bool,
+) -> Result<Vec<BrokerGroupFailoverStatus>> {
+    match admin.controller_groups().await {
+        Ok(groups) => Ok(groups),
+        Err(error)
+            if error.code() == Some(REQUEST_CODE_NOT_SUPPORTED) && !is_controller_expected =>
+        {
+            Ok(Vec::new())
+        }
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Finds the broker group that `name` refers to. Returns the group, and also the member to promote
@@ -253,28 +260,42 @@ async fn promote_dledger(
 ) -> Result<()> {
     let leader = DLedgerReplica::leader(members).with_context(|| no_dledger_leader(group))?;
 
-    let find_member = |name: &str| {
-        let has_name = |m: &&DLedgerReplica| {
-            m.address == name || m.status.self_id == name || is_pod(&m.name, name)
-        };
-        members.iter().find(has_name).with_context(|| {
-            let member_names = and_list(members.iter().map(|m| &m.name));
-            format!("{group} has no running member {name}; it has {member_names}")
-        })
+    let name_of_id = |id: &str| match find_dledger_member(group, members, id) {
+        Ok(member) => member.name.clone(),
+        Err(_) => id.to_owned(),
     };
-    let name_of_id = |id: &str| find_member(id).map_or_else(|_| id.to_owned(), |m| m.name.clone());
-
-    let target_id = to
-        .map(find_member)
-        .transpose()?
-        .map(|m| m.status.self_id.as_str());
+    let target_id = match to {
+        Some(name) => Some(
+            find_dledger_member(group, members, name)?
+                .status
+                .self_id
+                .as_str(),
+        ),
+        None => None,
+    };
     let new_leader_id =
         transfer_leadership(admin, &leader.address, target_id, accept_loss, name_of_id).await?;
 
-    if let Ok(new_leader) = find_member(&new_leader_id) {
+    // The new leader's address is known only if that leader is among `members`.
+    if let Ok(new_leader) = find_dledger_member(group, members, &new_leader_id) {
         await_registration(admin, group, &new_leader.address).await;
     }
     Ok(())
+}
+
+/// Finds the member of the dledger group `group` whose address, id or pod is `name`.
+fn find_dledger_member<'a>(
+    group: &str,
+    members: &'a [DLedgerReplica],
+    name: &str,
+) -> Result<&'a DLedgerReplica> {
+    let member = members
+        .iter()
+        .find(|m| m.address == name || m.status.self_id == name || is_pod(&m.name, name));
+    member.with_context(|| {
+        let member_names = and_list(members.iter().map(|m| &m.name));
+        format!("{group} has no running member {name}; it has {member_names}")
+    })
 }
 
 /// Returns whether `name` refers to `pod`. A bare number is a member id and never refers to a pod,
@@ -317,31 +338,15 @@ pub(crate) async fn elect(
     member: Option<ReplicaId>,
     accept_loss: bool,
 ) -> Result<String> {
-    // Collect the addresses of the members, from which the names in the output are derived. An
-    // address that a member has reported itself overrides the address in the group's state. Ignore
-    // a failed request, because the names are only for printing.
-    let groups = admin.controller_groups().await.unwrap_or_default();
-    let mut addresses_by_id = BTreeMap::new();
-    for status in groups
-        .into_iter()
-        .filter(|status| status.broker_name == group)
-    {
-        if let Some(group_state) = status.state {
-            addresses_by_id.extend(group_state.members);
-        }
-        for (id, member_status) in status.members {
-            addresses_by_id.insert(id, member_status.report.addresses);
-        }
-    }
+    let addresses_by_id = member_addresses(admin, group).await;
 
     // The controller's texts refer to a member as `member <id>`. Show the member's name instead.
-    let replace_ids_by_names = |text: String| {
-        addresses_by_id.iter().fold(text, |text, (id, addresses)| {
-            text.replace(
-                &format!("member {id} "),
-                &format!("{} ", addresses.member_name(*id)),
-            )
-        })
+    let replace_ids_by_names = |mut text: String| {
+        for (id, addresses) in &addresses_by_id {
+            let name = addresses.member_name(*id);
+            text = text.replace(&format!("member {id} "), &format!("{name} "));
+        }
+        text
     };
 
     let elected = match admin.promote(group, member, accept_loss).await {
@@ -360,6 +365,31 @@ pub(crate) async fn elect(
         say!("may be lost: {loss}");
     }
     Ok(elected.master_address)
+}
+
+/// Asks the controller for the addresses of the members of `group`, from which the names in the
+/// output are derived. The result is empty if the request fails, because the names are only for
+/// printing.
+async fn member_addresses(
+    admin: &AdminClient,
+    group: &str,
+) -> BTreeMap<ReplicaId, ReplicaAddresses> {
+    let groups = admin.controller_groups().await.unwrap_or_default();
+    let mut addresses_by_id = BTreeMap::new();
+    for status in groups
+        .into_iter()
+        .filter(|status| status.broker_name == group)
+    {
+        if let Some(group_state) = status.state {
+            addresses_by_id.extend(group_state.members);
+        }
+
+        // An address that a member has reported itself overrides the address in the group's state.
+        for (id, member_status) in status.members {
+            addresses_by_id.insert(id, member_status.report.addresses);
+        }
+    }
+    addresses_by_id
 }
 
 /// Asks the leader of a dledger group to transfer its leadership, waits for the transfer, and
@@ -381,6 +411,7 @@ pub(crate) async fn transfer_leadership(
         "--accept-loss does not apply to a dledger group: only a member with all messages can lead it"
     );
 
+    // Request the transfer, unless the chosen member is the leader already.
     let old_leader_id = admin.dledger_status(old_leader_address).await?.self_id;
     if to != Some(old_leader_id.as_str()) {
         admin

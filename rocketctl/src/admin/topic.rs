@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use admin::{
-    AdminClient, AdminError, MAX_NAME_LENGTH, TopicConfigPatch, consumer_lag, is_system_group,
-    is_system_topic, is_valid_name, perm_text, route_brokers,
+    AdminClient, AdminError, BrokerTopicConfigDiff, MAX_NAME_LENGTH, TopicConfigPatch,
+    consumer_lag, is_system_group, is_system_topic, is_valid_name, perm_text, route_brokers,
 };
 use anyhow::{Context as _, Result, ensure};
 use clap::{Args, Subcommand};
@@ -381,11 +381,35 @@ async fn create(admin: &AdminClient, args: &TopicCreateArgs) -> Result<()> {
         "no master is registered on which the topic could be created"
     );
 
+    let patch = patch_from_options(args);
+    let changes = admin
+        .plan_topic_patch(&masters, &default_config(topic), &patch)
+        .await
+        .with_context(|| format!("cannot read the settings of {topic}, so nothing was changed"))?;
+
+    confirm_if_hiding_messages(admin, args, &changes).await?;
+
+    // Apply the changes. If some brokers fail, first print the brokers that have saved the topic,
+    // and only then return the error.
+    let report = admin.apply_topic_changes(&changes).await;
+    for (change, result) in changes.iter().zip(&report.broker_results) {
+        if result.is_ok() {
+            say!(
+                "saved the topic {topic} on {}",
+                name_at(admin, &change.address).await
+            );
+        }
+    }
+    report.into_result()?;
+    Ok(())
+}
+
+/// Returns a patch with only the settings that were given on the command line.
+fn patch_from_options(args: &TopicCreateArgs) -> TopicConfigPatch {
     // `--perm` is `r`, `w` or `rw`, and each letter adds one permission bit.
     let perm_bit = |letter| if letter == 'r' { PERM_READ } else { PERM_WRITE };
 
-    // The patch contains only the options that were given on the command line.
-    let patch = TopicConfigPatch {
+    TopicConfigPatch {
         read_queues: args.read_queues.or(args.queues).map(i32::from),
         write_queues: args.write_queues.or(args.queues).map(i32::from),
         perm: args
@@ -394,15 +418,18 @@ async fn create(admin: &AdminClient, args: &TopicCreateArgs) -> Result<()> {
             .map(|perm| perm.chars().map(perm_bit).sum()),
         order: args.order,
         ..TopicConfigPatch::default()
-    };
-    let changes = admin
-        .plan_topic_patch(&masters, &default_config(topic), &patch)
-        .await
-        .with_context(|| format!("cannot read the settings of {topic}, so nothing was changed"))?;
+    }
+}
 
-    // Ask for confirmation if the new settings would hide messages from consumers.
+/// Asks for confirmation if any of the `changes` would hide messages from consumers.
+async fn confirm_if_hiding_messages(
+    admin: &AdminClient,
+    args: &TopicCreateArgs,
+    changes: &[BrokerTopicConfigDiff],
+) -> Result<()> {
+    let topic = &args.topic;
     let mut hiding_reasons = Vec::new();
-    for change in &changes {
+    for change in changes {
         if let Some(reason) = change.hiding_reason() {
             hiding_reasons.push(format!(
                 "on {} {reason}",
@@ -417,19 +444,6 @@ async fn create(admin: &AdminClient, args: &TopicCreateArgs) -> Result<()> {
         );
         args.confirm.confirm(MessageLoss::Hidden, &effect)?;
     }
-
-    // Apply the changes. If some brokers fail, first print the brokers that have saved the topic,
-    // and only then return the error.
-    let report = admin.apply_topic_changes(&changes).await;
-    for (change, result) in changes.iter().zip(&report.broker_results) {
-        if result.is_ok() {
-            say!(
-                "saved the topic {topic} on {}",
-                name_at(admin, &change.address).await
-            );
-        }
-    }
-    report.into_result()?;
     Ok(())
 }
 

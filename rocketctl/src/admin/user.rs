@@ -344,6 +344,7 @@ async fn list(global: &GlobalArgs, args: UserListArgs) -> Result<()> {
 
     let (admin, masters) = masters(global, &args.target).await?;
 
+    // Each entry is `(broker, user, policies)`. The policies come from the ACLs of that user.
     let mut users = Vec::new();
     for master in &masters {
         let acls = admin.acls(master, NO_FILTER, NO_FILTER).await?;
@@ -369,28 +370,26 @@ async fn list(global: &GlobalArgs, args: UserListArgs) -> Result<()> {
     args.output.show(&json_rows, || {
         let mut table = TextTable::new(["USER", "TYPE", "STATUS", "PERMISSIONS", "BROKER"]);
         for (broker, user, policies) in &users {
-            let permissions: Vec<String> = policies
-                .iter()
-                .flat_map(|policy| &policy.entries)
-                .map(|entry| {
-                    format!(
-                        "{} {} {}",
-                        entry.decision,
-                        entry.actions.join(","),
-                        entry.resource
-                    )
-                })
-                .collect();
             table.row([
                 user.username.clone(),
                 user.user_type.clone().unwrap_or_default(),
                 user.user_status.clone().unwrap_or_default(),
-                permissions.join("; "),
+                permissions_text(policies),
                 broker.clone(),
             ]);
         }
         table.print();
     })
+}
+
+/// Formats the entries of all `policies` as one line, such as `Allow Pub Topic:orders`.
+fn permissions_text(policies: &[PolicyInfo]) -> String {
+    let mut permissions = Vec::new();
+    for entry in policies.iter().flat_map(|policy| &policy.entries) {
+        let actions = entry.actions.join(",");
+        permissions.push(format!("{} {actions} {}", entry.decision, entry.resource));
+    }
+    permissions.join("; ")
 }
 
 async fn import(global: &GlobalArgs, args: UserImportArgs) -> Result<()> {

@@ -382,23 +382,7 @@ pub(super) async fn run(args: &BackupCreateArgs, backup_interval: Duration) -> R
     let mut sigterm =
         signal(SignalKind::terminate()).context("cannot install the handler for SIGTERM")?;
 
-    let secret = std::env::var(SECRET).ok().filter(|text| !text.is_empty());
-    let shared =
-        Arc::new(AgentState {
-            request_signing_key: secret.map(|text| SigningKey::new(&text)),
-            store_root: args.store.clone(),
-            drills: args.drill_every.zip(args.drill_dir.clone()).map(
-                |(drill_interval, directory)| RestoreDrillScheduler::new(drill_interval, directory),
-            ),
-            ..AgentState::default()
-        });
-    {
-        let mut status = shared.status.lock();
-        status.interval = backup_interval;
-        status.started_ms = now_ms();
-        status.repository_url.clone_from(&args.to);
-    }
-
+    let shared = Arc::new(initial_state(args, backup_interval));
     if let Some(address) = args.listen {
         serve(address, shared.clone())?;
     }
@@ -429,6 +413,25 @@ pub(super) async fn run(args: &BackupCreateArgs, backup_interval: Duration) -> R
         agent.run_final_backup(args).await;
     }
     Ok(())
+}
+
+/// Returns the state that the backups, the drills and the HTTP server share, as it is at the start.
+fn initial_state(args: &BackupCreateArgs, backup_interval: Duration) -> AgentState {
+    let secret = std::env::var(SECRET).ok().filter(|text| !text.is_empty());
+    let drill_options = args.drill_every.zip(args.drill_dir.clone());
+    let mut state = AgentState {
+        request_signing_key: secret.map(|text| SigningKey::new(&text)),
+        store_root: args.store.clone(),
+        drills: drill_options
+            .map(|(interval, directory)| RestoreDrillScheduler::new(interval, directory)),
+        ..AgentState::default()
+    };
+
+    let status = state.status.get_mut();
+    status.interval = backup_interval;
+    status.started_ms = now_ms();
+    status.repository_url.clone_from(&args.to);
+    state
 }
 
 struct BackupAgent {

@@ -224,9 +224,9 @@ async fn decide_backup_to_restore(
             None => PeerData::Absent,
         };
 
-        // `missing_confirmation` is `Some(reason)` if it is still unknown whether some member has
-        // data.
-        let missing_confirmation = match peer_data {
+        // Stop if another member has data. If a member has not confirmed yet that it has none,
+        // there is a reason to wait.
+        let reason_to_wait = match peer_data {
             PeerData::Present(pod) => {
                 say!("{pod} has data, so nothing is restored");
                 return Ok(None);
@@ -248,8 +248,9 @@ async fn decide_backup_to_restore(
             chosen_backup = Some(backup);
         }
 
-        // A member that does not respond may have newer messages than the backup, so ask again.
-        match missing_confirmation {
+        // Restore only when all members have confirmed. Until then, ask again, because a member
+        // that does not respond may have newer messages than the backup.
+        match reason_to_wait {
             None => return Ok(chosen_backup),
             Some(why) if started_at.elapsed() > MEMBERS_TIMEOUT => {
                 bail!("nothing is restored until all members of the group run: {why}");
@@ -290,8 +291,9 @@ async fn choose_backup(
         ),
     };
 
-    // With `--when-empty`, ignore backups of empty stores. A new cluster makes such backups, and
-    // they are not worth restoring.
+    // `best_backup_of` chooses among the backups of one group's members. With `--when-empty`, it
+    // ignores backups of empty stores. A new cluster makes such backups, and they are not worth
+    // restoring.
     let best_backup_of = async |group: i32| {
         let members = backups_by_group.get(&group).cloned().unwrap_or_default();
         match args.when_empty {
@@ -301,8 +303,8 @@ async fn choose_backup(
     };
     let group_backup = best_backup_of(group).await?;
 
-    // The checks below apply only before the first start. They also need the list of the new
-    // cluster's groups, which the operator provides in a file.
+    // The other groups are checked only before the first start, and only if the operator has
+    // provided the list of the new cluster's groups in a file.
     let cluster_groups = args.read_numbers(GROUPS_KEY)?;
     if has_cluster_started || cluster_groups.is_empty() {
         return Ok(group_backup);

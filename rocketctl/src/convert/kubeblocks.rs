@@ -115,6 +115,8 @@ fn convert_cluster(cluster: &Value, sharding: &Value, objects: &[Value]) -> Conv
         ..LegacyCluster::default()
     };
 
+    // Environment variables switch on DLedger and ACL. Besides the template, an annotation of the
+    // cluster may set these variables.
     let extra_variables = extra_env(cluster).unwrap_or_else(|error| {
         old_cluster.warnings.push(format!(
             "the annotation {EXTRA_ENV} is ignored, because it is not JSON: {error}"
@@ -149,6 +151,7 @@ fn convert_cluster(cluster: &Value, sharding: &Value, objects: &[Value]) -> Conv
     add_component(&mut new_spec, "broker", cluster, template);
     add_other_components(&mut new_spec, cluster, &mut old_cluster.warnings);
 
+    // These fields are not converted, so warn if they are set.
     for field in ["services", "backup"]
         .into_iter()
         .filter(|field| !cluster["spec"][field].is_null())

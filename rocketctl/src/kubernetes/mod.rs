@@ -508,6 +508,8 @@ impl Kubectl {
             Some(fenced_name) => fenced_name.to_owned(),
             None => self.broker_pod_name(&cluster_name, pod_suffix)?,
         };
+
+        // Remove the pod in either case, so that fencing never lists it twice.
         fenced_pods.retain(|other| *other != pod);
         if should_fence {
             fenced_pods.push(pod.clone());

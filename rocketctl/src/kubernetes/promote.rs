@@ -91,12 +91,14 @@ pub(super) fn run(
     let broker = ForwardedPort::open(kubectl, &pod, BROKER_PORT)?;
 
     block_on(async {
+        // Ask the broker how its group elects the master.
         let client = RemotingClient::new(config);
         let no_name_servers = "";
         let admin = AdminClient::new(client.clone(), no_name_servers);
         match ElectionStatus::of(&admin, &broker.address).await? {
             ElectionStatus::Fixed => Err(failover::fixed_roles_error(&pod)),
             ElectionStatus::Controller(status) => {
+                // The controller is reached through a name server.
                 let group = &status.report.broker_name;
                 let id = status.report.id;
                 let name_server = forward_name_server(kubectl, cluster)?;
@@ -115,6 +117,7 @@ pub(super) fn run(
                 let leader_pod = names::broker_pod(cluster, group, ordinal);
                 let leader = ForwardedPort::open(kubectl, &leader_pod, BROKER_PORT)?;
 
+                // Ask the leader to hand over to the broker in `pod`.
                 let target_id = Some(status.self_id.as_str());
                 let name_in_output = |_member_id: &str| pod.clone();
                 failover::transfer_leadership(

@@ -116,9 +116,9 @@ pub(crate) struct LogsArgs {
 pub(crate) fn up(root: &LocalClustersRootDir, args: &UpArgs) -> Result<()> {
     let files = ManifestFiles::read(&args.files)?;
     let files_have_cluster = files.has_cluster();
+
     // Merge the files with the manifest that was applied before. The background process
-    // (`--supervise`) skips this step, because it reads the stored manifest, which is already
-    // merged.
+    // (`--supervise`) reads the stored manifest, which is already merged.
     let manifest_text = if args.supervise {
         files.text
     } else {
@@ -136,12 +136,8 @@ pub(crate) fn up(root: &LocalClustersRootDir, args: &UpArgs) -> Result<()> {
     // for changes also apply to a stopped cluster, because its data still exists.
     let old_manifest = manifest::last_applied(&directory.manifest())?;
     let old_resource = old_manifest.as_ref().map(|manifest| &manifest.resource);
-    let manifest = manifest::check(files_label, &manifest_text, old_resource).map_err(|error| {
-        anyhow!(
-            "{error:#}\n{0} exists already. Delete it and its messages with `rocketctl down --delete-data {0}`, or give the new cluster another metadata.name",
-            directory.title()
-        )
-    })?;
+    let manifest = manifest::check(files_label, &manifest_text, old_resource)
+        .map_err(|error| explain_refused_change(&error, &directory))?;
 
     // The background process prints no warnings, because its parent has printed them.
     if !args.supervise {
@@ -175,11 +171,13 @@ pub(crate) fn up(root: &LocalClustersRootDir, args: &UpArgs) -> Result<()> {
     if let Some(old_manifest) = &old_manifest {
         reject_group_removal(old_manifest, &manifest)?;
     }
+
     // Bind the console's port now, so that no server starts if the port is in use.
     let console = open_console(args, &manifest)?;
 
     if args.detach {
-        // Keep only the address and release the port, which the background process binds again.
+        // Keep only the console's address and release the port, which the background process binds
+        // again.
         let console_address = console.map(|console| console.address());
 
         // `prepare` finds the user's mistakes. Call it before detaching, so that its errors appear
@@ -192,9 +190,18 @@ pub(crate) fn up(root: &LocalClustersRootDir, args: &UpArgs) -> Result<()> {
         return spawn_background_supervisor(root, &directory, args, console_address);
     }
 
+    // Without `--detach`, this process supervises the cluster, and keeps the lock and the port.
     prepare(root, &directory, &manifest, args.single_address)?;
     directory.replace("cluster.yaml", manifest_text.as_bytes())?;
     run_supervisor(&directory, args, lock, manifest, console)
+}
+
+/// Extends `error`, which refuses a change of an existing cluster, with what the user can do.
+fn explain_refused_change(error: &anyhow::Error, directory: &LocalClusterDir) -> anyhow::Error {
+    anyhow!(
+        "{error:#}\n{0} exists already. Delete it and its messages with `rocketctl down --delete-data {0}`, or give the new cluster another metadata.name",
+        directory.title()
+    )
 }
 
 fn print_new_warnings(files_label: &Path, warnings: &[String], known_warnings: &[String]) {
@@ -480,14 +487,14 @@ fn wait_until_ready(
 ) -> Result<()> {
     let step_time_limit = timeout_seconds.map_or(READY_TIMEOUT, Duration::from_secs);
     let mut waiting_for = None;
-    let mut step_started_at = Instant::now();
+    let mut clock_started_at = Instant::now();
 
     // The state's revision grows with each change that the supervisor applies. States before
     // `first_revision` do not include the awaited change, and are ignored.
     let (mut progress, first_revision) = match &change {
         AwaitedChange::Start { .. } => {
             let is_silent = false;
-            (ProgressPrinter::new(step_started_at, is_silent), 1)
+            (ProgressPrinter::new(clock_started_at, is_silent), 1)
         }
         AwaitedChange::Update { previous_state } => (
             ProgressPrinter::after(previous_state),
@@ -504,9 +511,10 @@ fn wait_until_ready(
             // has a new revision. The time limit applies to each step, so restart the clock.
             if state.revision > latest_revision {
                 latest_revision = state.revision;
-                step_started_at = Instant::now();
+                clock_started_at = Instant::now();
             }
 
+            // The wait ends when the supervisor reports a problem or a running cluster.
             if !state.problem.is_empty() {
                 bail!("{}", state.problem);
             }
@@ -520,8 +528,8 @@ fn wait_until_ready(
             // the clock.
             if let Some(reason) = &state.scale_in {
                 if timeout_seconds.is_none() {
-                    step_started_at = Instant::now();
-                } else if step_started_at.elapsed() > step_time_limit {
+                    clock_started_at = Instant::now();
+                } else if clock_started_at.elapsed() > step_time_limit {
                     bail!(
                         "{reason}. The removal continues in the background; apply the old file to keep the group"
                     );
@@ -530,8 +538,9 @@ fn wait_until_ready(
             waiting_for = state.waiting_for;
         }
 
+        // The cluster is not ready yet. Give up if the supervisor has exited or the time is up.
         ensure_supervisor_is_running(directory, &mut change)?;
-        if step_started_at.elapsed() > step_time_limit {
+        if clock_started_at.elapsed() > step_time_limit {
             bail!(
                 "{} is not ready after {}{}; it keeps trying: see `rocketctl status` and `rocketctl logs`",
                 directory.title(),
@@ -881,6 +890,7 @@ impl ProgressPrinter {
         }
         self.last_printed_scale_in_reason
             .clone_from(&state.scale_in);
+
         if !state.problem.is_empty() {
             eprintln!("{}", state.problem);
         }

@@ -395,8 +395,8 @@ fn make_pod(
     let container = container(pod)?;
     let is_broker = pod.program == LocalPodProgramKind::Broker;
 
-    // Resolve the environment, and replace the container's paths in the arguments and files with
-    // local paths.
+    // Resolve the environment. Replace the container's paths in the arguments and files with local
+    // paths.
     let mut env = environment(pod, container.env.as_deref().unwrap_or_default(), secrets);
     let mounts = mounts(pod, spec, container, secrets, directory)?;
     let args: Vec<String> = container
@@ -408,18 +408,20 @@ fn make_pod(
     let files = config_map_files(pod, spec, objects, &mounts, directory)?;
     let directories = mounts.values().cloned().collect();
 
-    let config = objects
-        .config_of(&pod.name)
+    // Parse the server's config file, if the pod has one.
+    let config_text = objects.config_of(&pod.name);
+    let parsed_config = config_text
         .map(|text| Properties::parse(text.as_bytes()))
         .transpose()
         .with_context(|| format!("the configuration of {}", pod.name))?;
-    let config = config.as_ref();
+    let config = parsed_config.as_ref();
 
     // The pod's slot is a number that determines its local address and ports.
     let slot = pod.address_slot;
     let http_port = local_port(container, probe_port(container), addresses, slot)?;
     let remoting_port = local_port(container, "remoting", addresses, slot)?;
     let grpc_port = local_port(container, "grpc", addresses, slot).ok();
+
     add_local_env(&mut env, pod, directory);
 
     // Read the members of the pod's DLedger group, if any. If each pod has its own address, the
@@ -439,6 +441,8 @@ fn make_pod(
         env.insert("ROCKETMQ_HTTP_PORT".to_owned(), http_port.to_string());
         override_controller_addresses(&mut env, config, all_pods, addresses)?;
     }
+
+    // A broker has further ports, and also refers to its name servers and to its group's members.
     if shares_address && is_broker {
         override_broker_ports(&mut env, pod, container, addresses)?;
         override_broker_addresses(&mut env, config, all_pods, addresses, name_servers)?;
@@ -470,9 +474,7 @@ fn make_pod(
         name: pod.name.clone(),
         program: pod.program,
         configured_role,
-        config_hash: objects
-            .config_of(&pod.name)
-            .map(|text| config_hash(text.as_bytes())),
+        config_hash: config_text.map(|text| config_hash(text.as_bytes())),
         args,
         env,
         files,
@@ -481,15 +483,19 @@ fn make_pod(
         address: SocketAddr::new(pod.ip, remoting_port),
         health_probe_address: SocketAddr::new(pod.ip, http_port),
         grpc: grpc_port.map(|port| SocketAddr::new(pod.ip, port)),
-        termination_grace: spec
-            .termination_grace_period_seconds
-            .and_then(|s| u64::try_from(s).ok())
-            .map_or(DEFAULT_GRACE, Duration::from_secs),
+        termination_grace: termination_grace(spec),
         dledger_peers,
         tls: tls_of(spec),
         enforces_users: enforces_auth(spec),
         signing_user: password_rotation_of(spec),
     })
+}
+
+/// Returns how long the processes of a pod may take to stop before they are killed.
+fn termination_grace(spec: &PodSpec) -> Duration {
+    spec.termination_grace_period_seconds
+        .and_then(|seconds| u64::try_from(seconds).ok())
+        .map_or(DEFAULT_GRACE, Duration::from_secs)
 }
 
 /// Returns the files of the pod's ConfigMap volumes, keyed by local path. In their contents, paths

@@ -105,7 +105,7 @@ async fn apply_kind(
         .collect();
     let metadata_admin = &*RemotingMetadataAdmin::default().with_client(cluster_admin.client());
 
-    // Read what each broker group has now.
+    // Read what each broker group has now under the declared and the removed names.
     let mut names = removals.clone();
     names.extend(declarations.iter().map(|d| d.name.clone()));
     let mut brokers = Vec::new();
@@ -126,7 +126,7 @@ async fn apply_kind(
     topics::place_ordered_topics(placements, declarations, &mut brokers, &rebalanced);
     let plan = topics::plan(kind, declarations, &brokers, removals);
 
-    // Delete first, then create and update.
+    // Delete first. `masters` holds a `Result` for each group, which `flat_map` unwraps.
     for deletion in &plan.deletions {
         let addresses = deletion.brokers.iter().flat_map(|name| &masters[&**name]);
         for address in addresses {
@@ -134,6 +134,7 @@ async fn apply_kind(
         }
     }
 
+    // Then create and update, and report the first failure.
     let failures = apply_changes(
         metadata_admin,
         kind,

@@ -182,11 +182,12 @@ pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<ClusterManifest, 
     let (metadata_json, mut secrets) =
         read_other_objects(other_objects, &cluster_json["metadata"]["namespace"])?;
 
-    // Read the topics, consumer groups and users. Their problems, such as a missing Secret, are
-    // collected rather than returned. They are errors only for a local cluster, because on
-    // Kubernetes the missing object may already exist.
     let rocket_cluster: RocketCluster =
         api::from_value_strict(&cluster_json).map_err(ManifestProblems::one)?;
+
+    // Read the topics, consumer groups and users. Collect their problems, such as a missing Secret,
+    // instead of failing. These problems are errors only for a local cluster, because on Kubernetes
+    // the missing object may already exist.
     let mut object_problems = Vec::new();
     let metadata_objects =
         ManifestMetadata::from_objects(&rocket_cluster, &metadata_json, &mut object_problems)?;
@@ -206,11 +207,7 @@ pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<ClusterManifest, 
     // inside `rocketctl up` instead of as a pod.
     let mut warnings = Vec::from_iter(cluster.security.warning().map(str::to_owned));
     remove_kubernetes_settings(&mut cluster, &mut warnings);
-    let console = cluster.console.take();
-    if console.as_ref().is_some_and(|c| c.ingress.is_some()) {
-        let reason = "browsers on this computer connect to the console directly";
-        warnings.push(format!("spec.console.ingress has no effect here: {reason}"));
-    }
+    let console = take_console(&mut cluster, &mut warnings);
 
     // Check the config keys as the servers would.
     check_broker_config(&cluster, &mut warnings)?;
@@ -233,6 +230,19 @@ pub(crate) fn parse(text: &str, old: Option<&Value>) -> Result<ClusterManifest, 
         console,
         warnings,
     })
+}
+
+/// Takes the console out of the spec, and warns if it has an Ingress, which has no local effect.
+fn take_console(
+    cluster: &mut ValidatedClusterSpec,
+    warnings: &mut Vec<String>,
+) -> Option<ValidatedConsoleSpec> {
+    let console = cluster.console.take()?;
+    if console.ingress.is_some() {
+        let reason = "browsers on this computer connect to the console directly";
+        warnings.push(format!("spec.console.ingress has no effect here: {reason}"));
+    }
+    Some(console)
 }
 
 /// Returns the manifest's RocketCluster, or fails unless there is exactly one.

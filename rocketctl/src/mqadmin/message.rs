@@ -659,6 +659,7 @@ async fn query_trace(call: CommandContext) -> Result<()> {
     let mut trace_messages = call.admin.query_topic(&route, &query).await?;
     retain_in_time_range(&call, &mut trace_messages)?;
 
+    // Turn the records into rows. The consumers' rows are collected by group.
     let mut producer_rows = Vec::new();
     let mut consumer_rows_by_group: BTreeMap<String, Vec<TraceRow>> = BTreeMap::new();
     for message in &trace_messages {
@@ -944,10 +945,9 @@ async fn print_queue(call: CommandContext) -> Result<()> {
         .with_context(|| format!("{topic} has no queue on a broker {broker_name}"))?;
     let queue = MessageQueue::new(topic, broker_name, call.require_number("queueId")?);
 
+    // Collect the matching messages of the whole range. Each pull advances `range.start_offset`.
     let mut range = QueueReadRange::new(&call, queue, address).await?;
     let mut messages = Vec::new();
-
-    // Each pull advances `range.start_offset`.
     while range.start_offset < range.end_offset {
         let (mut batch, status) = range.pull(&call, BATCH).await?;
         if status != "FOUND" {

@@ -350,6 +350,7 @@ fn subcommand(command: &CommandSpec) -> clap::Command {
         parser = parser.arg(output_arg);
     }
 
+    // Add the command's own options. A value may begin with a hyphen, as in `-1`.
     for option in command.options {
         let mut arg = Arg::new(option.long).long(option.long).help(option.help);
         if let Some(short) = option.short {

@@ -182,8 +182,16 @@ async fn update(call: CommandContext) -> Result<()> {
         print_created(address);
     }
 
-    // Print the attribute changes in the format of a Java map. A change without a value, such as
-    // the removal `-key`, is printed as `-key=`.
+    say!(
+        "{}",
+        java::topic(&topic_config, &format_attribute_changes(attributes))
+    );
+    Ok(())
+}
+
+/// Formats the changes in `--attributes` like the entries of a Java map. A change without a value,
+/// such as the removal `-key`, becomes `-key=`.
+fn format_attribute_changes(attributes: Option<&str>) -> String {
     let changes: Vec<String> = attributes
         .iter()
         .flat_map(|changes| changes.split(','))
@@ -195,8 +203,7 @@ async fn update(call: CommandContext) -> Result<()> {
             }
         })
         .collect();
-    say!("{}", java::topic(&topic_config, &changes.join(", ")));
-    Ok(())
+    changes.join(", ")
 }
 
 /// Reads a JSON array of objects from a file. Fields that are missing from an object get their
@@ -328,6 +335,7 @@ async fn show_route(call: CommandContext) -> Result<()> {
         return call.output.print(&route);
     }
 
+    // Add a row for each broker group that has queues, and sum the queue counts.
     let mut listing = ResultTable::new(&ROUTE);
     let mut read_total = 0;
     let mut write_total = 0;
@@ -355,6 +363,7 @@ async fn show_route(call: CommandContext) -> Result<()> {
         crate::output::print(&listing.text());
         say!("{}", "-".repeat(TABLE_WIDTH));
 
+        // The row of totals has the number of broker groups in the column of their names.
         let broker_names: BTreeSet<&str> = route
             .queue_datas
             .iter()

@@ -42,6 +42,8 @@ struct ClientIdOwner {
 }
 
 impl ProducerManager {
+    /// Registers the client `info` as a producer of `group`, or renews its registration. The client
+    /// is recorded by connection, by client id and by group.
     pub fn register(&self, group: &str, info: ClientChannelInfo) {
         let tables = &mut *self.tables.write();
         let connection = info.connection_id;

@@ -130,23 +130,14 @@ impl RebalanceLockManager {
             let try_create_lock = || self.new_lock(user, group, queue, client_id, now);
             match locks.get_mut(queue) {
                 Some(lock) if lock.client_id == client_id => {
-                    // A grant is written to the state log, so that the lock survives a failover. A
-                    // renewal is normally not written. Instead, a new master keeps each lock for
-                    // `LOCK_MAX_LIVE` (60 s) after its takeover. That normally outlasts the
-                    // `CLIENT_LOCK_LIVE` (30 s) for which the client trusts a renewal.
-                    //
-                    // A *late* renewal comes more than the difference of these two times after the
-                    // previous renewal. During such a gap, another broker may have become master
-                    // without this broker knowing it. The client could then trust the renewal for
-                    // longer than the new master keeps the lock. So write a late renewal to the
-                    // state log like a grant. That write succeeds only on the current master.
+                    // The client renews its own lock.
                     let lock_age = now.saturating_sub(lock.renewed_at);
-                    let is_late_renewal = lock_age > LOCK_MAX_LIVE - CLIENT_LOCK_LIVE;
-                    if is_late_renewal {
+                    if Self::must_log_renewal(lock_age) {
                         self.note_grant(group, queue);
                     }
                     lock.renewed_at = now;
                 }
+                // The client takes over another client's expired lock.
                 Some(lock) if lock.is_expired(now) => {
                     let Some(granted_lock) = try_create_lock() else {
                         continue;
@@ -162,6 +153,7 @@ impl RebalanceLockManager {
                     *lock = granted_lock;
                     self.note_grant(group, queue);
                 }
+                // The queue is free.
                 None if has_room => {
                     let Some(granted_lock) = try_create_lock() else {
                         continue;
@@ -179,6 +171,21 @@ impl RebalanceLockManager {
             groups.remove(group);
         }
         locked_queues
+    }
+
+    /// Whether the renewal of a lock must be written to the state log like a grant. `lock_age` is
+    /// the time since the previous renewal.
+    ///
+    /// A grant is written so that the lock survives a failover. A renewal is normally not written.
+    /// Instead, a new master keeps each lock for `LOCK_MAX_LIVE` (60 s) after its takeover. That
+    /// normally outlasts the `CLIENT_LOCK_LIVE` (30 s) for which the client trusts a renewal.
+    ///
+    /// But during a gap that exceeds the difference of these two times, another broker may have
+    /// become master without this broker knowing it. The client could then trust the renewal for
+    /// longer than the new master keeps the lock. Writing the renewal prevents that, because the
+    /// write succeeds only on the current master.
+    fn must_log_renewal(lock_age: Duration) -> bool {
+        lock_age > LOCK_MAX_LIVE - CLIENT_LOCK_LIVE
     }
 
     /// Estimates how many bytes the new locks would take if [`Self::try_lock_batch`] were called

@@ -110,6 +110,7 @@ impl TopicRouteCache {
         match self.fetch(topic).await {
             Ok(Some(route)) => {
                 let mut routes = self.by_topic.lock();
+                // A full cache is simply emptied. The routes that are in use will be fetched again.
                 if routes.len() >= MAX_ROUTES {
                     routes.clear();
                 }

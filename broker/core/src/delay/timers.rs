@@ -472,9 +472,8 @@ impl TimerMessageService {
         drop(index);
 
         // The last slot has not been counted yet.
-        Some(
-            waiting_count + self.count_deliverable(slot_entries, &progress).ok()? + unindexed_count,
-        )
+        let last_slot_count = self.count_deliverable(slot_entries, &progress).ok()?;
+        Some(waiting_count + last_slot_count + unindexed_count)
     }
 
     /// Counts how many messages of a slot would actually be delivered. `entries` are the slot's
@@ -663,6 +662,7 @@ impl TimerMessageService {
             return Err(error.into());
         }
 
+        // Fill the index. From an unreliable wheel, only `read_time_ms` is used.
         let is_wheel_unreliable = self.settings.rocksdb_enabled || !has_checkpoint;
         if is_wheel_unreliable {
             entries.clear();
@@ -743,29 +743,11 @@ impl TimerMessageService {
             self.handle_clock_rollback(work, now)?;
         }
 
-        // A producer can cancel a timer message with a *recall*, which is another record in the
-        // timer topic. So a message may be delivered only when all recalls up to its due time are
-        // indexed. To find out when that is, take a *sample*: the timer topic's end offset and the
-        // current time. Later steps keep the same sample until indexing has reached that offset.
         let queue = self.store.find_queue(TIMER_TOPIC, TIMER_QUEUE_ID);
         let (queue_start, queue_end) =
             queue.map_or((0, 0), |queue| (queue.min_offset(), queue.end_offset()));
-        let (sampled_end, sampled_at) = *work.queue_end_sample.get_or_insert((queue_end, now));
-        let has_unindexed = self.index_arrivals(work, now)?;
-
-        // Once indexing has reached `sampled_end`, the index contains all recalls up to
-        // `sampled_at`. The messages that are due by `sampled_at` can then be delivered. While
-        // indexing is still short of `sampled_end`, `next_step` may stay `Idle`, because each
-        // record that arrives wakes this thread.
-        let mut next_step = NextStep::Idle;
-        let has_reached_sample =
-            work.indexed_queue_offset.max(queue_start) >= sampled_end.min(queue_end);
-        if has_reached_sample {
-            work.queue_end_sample = None;
-            if let Some(target) = work.destination.clone() {
-                next_step = self.deliver_due(work, sampled_at.min(now), now, &target)?;
-            }
-        }
+        let (mut next_step, has_unindexed) =
+            self.index_and_deliver(work, queue_start..queue_end, now)?;
 
         // The master replicates its progress to the slaves through the *state log*. Each delivery
         // writes the progress there, but the progress can also advance without a delivery. So
@@ -786,6 +768,45 @@ impl TimerMessageService {
             Some(save_delay) => no_later_than(next_step, now, save_delay),
             None => next_step,
         })
+    }
+
+    /// Indexes one batch of new records, and then delivers one batch of due messages if possible.
+    /// `queue_offsets` is the range of offsets that the timer topic's queue currently holds.
+    ///
+    /// Returns when delivery needs its next step, and whether unindexed records remain.
+    fn index_and_deliver(
+        &self,
+        work: &mut TimerWorkerState,
+        queue_offsets: Range<i64>,
+        now: i64,
+    ) -> Result<(NextStep, bool), DueMessageDeliveryError> {
+        // A producer can cancel a timer message with a *recall*, which is another record in the
+        // timer topic. So a message may be delivered only when all recalls up to its due time are
+        // indexed. To find out when that is, take a *sample*: the timer topic's end offset and the
+        // current time. Later steps keep the same sample until indexing has reached its offset.
+        let (sampled_end, sampled_at) = *work
+            .queue_end_sample
+            .get_or_insert((queue_offsets.end, now));
+
+        let has_unindexed = self.index_arrivals(work, now)?;
+
+        // Records that are no longer in the queue need no indexing. Retention may have deleted the
+        // oldest records, and a truncation of the log the newest.
+        let indexed_end = work.indexed_queue_offset.max(queue_offsets.start);
+        let required_end = sampled_end.min(queue_offsets.end);
+        if indexed_end < required_end {
+            // Delivery needs no wakeup time, because each record that arrives wakes this thread.
+            return Ok((NextStep::Idle, has_unindexed));
+        }
+
+        // The index now contains all recalls up to `sampled_at`, so the messages that are due by
+        // then can be delivered.
+        work.queue_end_sample = None;
+        let next_step = match work.destination.clone() {
+            Some(target) => self.deliver_due(work, sampled_at.min(now), now, &target)?,
+            None => NextStep::Idle,
+        };
+        Ok((next_step, has_unindexed))
     }
 
     /// Updates the delivery progress from the inputs that other threads have left since the
@@ -996,11 +1017,12 @@ impl TimerMessageService {
         work: &mut TimerWorkerState,
         delivered_progress: TimerDeliveryProgress,
     ) -> Result<(), DueMessageDeliveryError> {
-        // Indexing resumes at `progress.queue_offset`, so that offset must be reset to 0. But only
-        // the records below that offset count as delivered, so the reset forgets all deliveries.
+        // The progress's `queue_offset` has two roles. Indexing resumes there, and only the records
+        // below it can count as delivered. The rebuild resets it to 0 for the first role, and would
+        // thereby forget all deliveries.
         //
-        // Remember the deliveries in `inherited_progress`, unless that field is already set (it
-        // differs from the default). Indexing skips the records that the field counts as delivered.
+        // So remember the deliveries in `inherited_progress`, unless that field is already set.
+        // Indexing skips the records that `inherited_progress` counts as delivered.
         if work.inherited_progress == TimerDeliveryProgress::default() {
             work.inherited_progress = delivered_progress;
         }
@@ -1019,6 +1041,7 @@ impl TimerMessageService {
             index.clear()
         })?;
 
+        // The new progress is on disk already, so it waits for no confirmation, write or sync.
         work.delivered_end_phy_offset = 0;
         work.last_copy_end_phy_offset = 0;
         work.confirmed_progress = (work.delivered_end_phy_offset, progress);
@@ -1125,6 +1148,7 @@ impl TimerMessageService {
         let max_offset = queue.max_offset();
         self.restart_indexing_if_truncated(work, min_offset)?;
 
+        // Find the next batch of unindexed records that are visible to readers.
         let start_offset = work.indexed_queue_offset.max(min_offset);
         if start_offset >= max_offset {
             return Ok(false);
@@ -1134,9 +1158,10 @@ impl TimerMessageService {
             return Ok(false);
         };
 
+        // Read the records, and separate the overdue ones from those that must wait. An element of
+        // `records` is `None` if its record is gone from the log.
         let mut bytes = Vec::new();
         let ranges = self.store.read_records(&locations, &mut bytes)?;
-        // A record is `None` if it is gone from the log.
         let records = ranges
             .into_iter()
             .map(|range| range.map(|range| &bytes[range]));
@@ -1144,23 +1169,10 @@ impl TimerMessageService {
         let overdue_messages = self.restore_overdue(&arrivals.overdue, now)?;
 
         let end_offset = start_offset + i64::try_from(locations.len()).unwrap_or(0);
+        let progress = work.progress_after_indexing(end_offset);
 
-        // The progress says up to which offset the records are *handled*, that is, delivered or
-        // indexed. On the broker that delivers, the whole batch is handled now. Any other broker
-        // must not get ahead of the master. So such a broker stops at `inherited_progress`, the
-        // last progress that it has received from the master.
-        let is_delivering = work.destination.is_some();
-        let handled_offset = if is_delivering {
-            end_offset
-        } else {
-            end_offset.min(work.inherited_progress.queue_offset)
-        };
-        let progress = TimerDeliveryProgress {
-            queue_offset: handled_offset.max(work.progress.queue_offset),
-            ..work.progress
-        };
-
-        // `delivered_end` is the log position at which the delivered messages end, or 0 for none.
+        // Deliver the overdue messages. `delivered_end` is the log position at which the delivered
+        // messages end, or 0 for none.
         let delivered_end = match &work.destination {
             Some(target) => self.deliverer.deliver(
                 &overdue_messages,
@@ -1170,6 +1182,7 @@ impl TimerMessageService {
             None => 0,
         };
 
+        // Index the other records.
         self.with_index(|index| index.add(&arrivals.waiting))?;
         work.indexed_queue_offset = end_offset;
         work.last_indexed_record = Some((end_offset - 1, last_position));
@@ -1587,6 +1600,7 @@ impl TimerMessageService {
         &self,
         work: &mut TimerWorkerState,
     ) -> Result<Option<Duration>, DueMessageDeliveryError> {
+        // Stages 1 and 2: confirm the progress, and write it.
         work.confirm_up_to(self.store.confirm_offset());
         let (_, confirmed) = work.confirmed_progress;
         if confirmed != work.written_progress {
@@ -1602,6 +1616,8 @@ impl TimerMessageService {
             let has_unconfirmed_progress = !work.unconfirmed_progress.is_empty();
             return Ok(has_unconfirmed_progress.then_some(PROGRESS_POLL_INTERVAL));
         }
+
+        // Stage 3: sync the file, unless the last sync is too recent.
         let since_sync = self.clock.monotonic().saturating_sub(work.fsynced_at);
         if since_sync < SYNC_INTERVAL {
             return Ok(Some(SYNC_INTERVAL - since_sync));
@@ -2051,6 +2067,26 @@ impl TimerWorkerState {
             );
         }
         arrivals
+    }
+
+    /// Returns the progress that applies once the timer topic has been read up to the queue offset
+    /// `end_offset`.
+    fn progress_after_indexing(&self, end_offset: i64) -> TimerDeliveryProgress {
+        // The progress says up to which offset the records are *handled*, that is, delivered or
+        // indexed. On the broker that delivers, every record that was read is handled. Any other
+        // broker must not get ahead of the master. So such a broker stops at `inherited_progress`,
+        // the last progress that it has received from the master.
+        let is_delivering = self.destination.is_some();
+        let handled_offset = if is_delivering {
+            end_offset
+        } else {
+            end_offset.min(self.inherited_progress.queue_offset)
+        };
+
+        TimerDeliveryProgress {
+            queue_offset: handled_offset.max(self.progress.queue_offset),
+            ..self.progress
+        }
     }
 
     /// Whether the record at queue offset `offset` was delivered before this worker indexed it.

@@ -108,8 +108,9 @@ impl DeferredLiteArrivals {
 }
 
 impl ReadyMarking {
-    /// Adds the lite topic to the next subscriber's ready list, or moves on to the next group.
-    /// Returns false if no group is left.
+    /// Takes one step in marking a lite topic as *ready* (worth checking for messages) for all its
+    /// subscribers, group by group. A step either marks the topic for one subscriber of the current
+    /// group, or moves on to the next group. Returns false if no group is left.
     fn advance(
         &mut self,
         groups_by_parent_topic: &mut LiteGroupsByParentTopic,
@@ -120,6 +121,7 @@ impl ReadyMarking {
             return false;
         };
 
+        // Mark the topic for the next subscriber, and wake that subscriber's pop.
         if let Some(client_id) = self.client_ids.pop() {
             let members = groups.get_mut(&self.group);
             if members.is_some_and(|members| members.mark_subscriber_ready(&client_id, name)) {
@@ -135,6 +137,9 @@ impl ReadyMarking {
         };
         self.group = group.clone();
         self.client_ids = members.subscriber_ids(name).iter().cloned().collect();
+
+        // A *wildcard* group consumes all lite topics without subscribing. Its clients share one
+        // ready list, and their pops wait under the empty client id.
         if let Some(wildcard) = &mut members.wildcard_ready_topics
             && wildcard.mark_ready(name)
         {

@@ -681,7 +681,7 @@ impl TableInner {
         rules: LiteSubscriptionRules<'_>,
         is_owner: impl Fn(&str) -> bool,
     ) -> Result<(Vec<LiteSubscriptionRow>, LiteSubscriptionOutcome), LiteQuotaExceeded> {
-        use LiteSubscriberStatus::{Ended, Evicted, Subscribed};
+        use LiteSubscriberStatus::{Ended, Subscribed};
         use LiteSubscriptionAction::{CompleteAdd, PartialAdd};
 
         let empty_client = LiteClientState::default();
@@ -704,13 +704,15 @@ impl TableInner {
             ..LiteSubscriptionOutcome::default()
         };
 
-        // Then add the new subscriptions. Only `PartialAdd` evicts. `CompleteAdd` does not, because
-        // a complete list does not show which client subscribed last.
+        // Only `PartialAdd` evicts. `CompleteAdd` does not, because a complete list does not show
+        // which client subscribed last.
         let evicts_others = action == PartialAdd && rules.is_exclusive;
 
         // If a complete list has a topic from which the client was evicted, the client may have
         // missed the eviction notice.
         let may_have_missed_evictions = action == CompleteAdd && rules.is_exclusive;
+
+        // Then collect the new subscriptions, and the evictions that they cause.
         let mut added_topics = Vec::new();
         let mut new_eviction_count = 0;
         for name in names_to_add.into_iter().flatten().map(String::as_str) {
@@ -731,21 +733,15 @@ impl TableInner {
             }
 
             if evicts_others {
-                for notice in self.notices_for_other_subscribers(key, name) {
-                    // The state `Evicted` remembers the eviction, so that its notice can be
-                    // repeated. At most `broker_quota` evictions are remembered. Beyond that, the
-                    // subscription just ends.
-                    let can_remember =
-                        self.eviction_count + new_eviction_count < rules.broker_quota;
-                    let state = if can_remember { Evicted } else { Ended };
-                    let other_key = LiteClientKey {
-                        client_id: &notice.client_id,
-                        ..key
-                    };
-                    rows.extend(LiteSubscriptionRow::for_topics(other_key, state, [name]));
-                    outcome.evictions.push(notice);
-                    new_eviction_count += 1;
-                }
+                let notices = self.notices_for_other_subscribers(key, name);
+
+                // The table remembers at most `broker_quota` evictions.
+                let free_count = rules
+                    .broker_quota
+                    .saturating_sub(self.eviction_count + new_eviction_count);
+                rows.extend(Self::eviction_rows(key, &notices, free_count));
+                new_eviction_count += notices.len();
+                outcome.evictions.extend(notices);
             }
         }
 
@@ -762,6 +758,36 @@ impl TableInner {
         ));
         outcome.is_changed = !rows.is_empty();
         Ok((rows, outcome))
+    }
+
+    /// Returns the state log rows that end the subscriptions named in `notices`. The evicted
+    /// clients belong to the group of `key`.
+    ///
+    /// The first `free_count` subscriptions get the state `Evicted`, which remembers the eviction
+    /// so that its notice can be repeated. The others just end.
+    fn eviction_rows(
+        key: LiteClientKey<'_>,
+        notices: &[LiteEvictionNotice],
+        free_count: usize,
+    ) -> Vec<LiteSubscriptionRow> {
+        let mut rows = Vec::new();
+        for (index, notice) in notices.iter().enumerate() {
+            let state = if index < free_count {
+                LiteSubscriberStatus::Evicted
+            } else {
+                LiteSubscriberStatus::Ended
+            };
+            let evicted_key = LiteClientKey {
+                client_id: &notice.client_id,
+                ..key
+            };
+            rows.extend(LiteSubscriptionRow::for_topics(
+                evicted_key,
+                state,
+                [&notice.lite_topic],
+            ));
+        }
+        rows
     }
 
     /// Returns an eviction notice for each other client of the group that subscribes to
@@ -1088,9 +1114,11 @@ impl LiteSubscriptionTable {
             if let Some(client) = group.clients.get_mut(key.client_id) {
                 client.last_access_at = self.clock.monotonic();
 
+                // Eviction notices need a connection. Use the pop's if none is known yet.
                 if client.connection_id == UNKNOWN_CONNECTION_ID {
                     client.connection_id = connection_id;
                 }
+
                 client.mark_repeated_attempt_ready(attempt_id, is_wildcard);
             }
 

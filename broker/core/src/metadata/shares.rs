@@ -203,7 +203,9 @@ impl TableShares {
             admitted_names.push(name);
         }
 
-        // All names fit, so charge them. A deferred entry gets time to appear in the table.
+        // All names fit, so charge them. A deferred entry appears in the table only later. Its
+        // charge survives `DEFERRED_CHARGE_RELEASES` calls of `release`, which would otherwise take
+        // the missing entry for a deleted one.
         for name in admitted_names {
             let releases_left = charges.entry(name.as_ref().into()).or_default();
             if creation == Creation::Deferred {

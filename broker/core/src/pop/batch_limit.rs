@@ -116,10 +116,14 @@ impl PopBatchLimit {
             );
         }
         state.is_full = is_full;
+
+        // A user may *split* a message off its batch, which creates another batch. Until the next
+        // count, each user may make as many splits as its share has room for. A user without
+        // batches starts from `new_user_share`.
         state.new_user_share = user_share(state.max_batches, counts.total);
         state.splits_left_by_user.clear();
 
-        // Check each user's share. A user who was already over its share gets no second warning.
+        // Check each user's share, which depends on the batches of the other users.
         let previous_users = std::mem::take(&mut state.users_over_share);
         for (user, &batches) in &counts.by_user {
             let share = user_share(state.max_batches, counts.total - batches).min(state.user_cap);
@@ -127,9 +131,12 @@ impl PopBatchLimit {
             state
                 .splits_left_by_user
                 .insert(Arc::clone(user), splits_left);
+
             if batches <= share {
                 continue;
             }
+
+            // Warn only if the user is newly over its share, and the overall limit is not exceeded.
             if !is_full && !previous_users.contains(user) {
                 tracing::warn!(
                     user = &**user,

@@ -74,22 +74,9 @@ impl StateLog {
         end_consumption();
 
         let mut inner = self.inner.lock();
-        // Block the queues first, so that no message of the deleted topic follows the deletion
-        // record in the log.
-        self.store.set_topic_blocked(topic, true);
+        let record_position = self.block_and_log_deletion(&mut inner, topic);
 
-        // Append the deletion record. If that fails, `record_position` is `None` and the deletion
-        // is *deferred*: the next snapshot will record it.
-        let row = StateLogRow::TopicDeleted {
-            topic: topic.to_owned(),
-            // `None` means that the deletion takes effect at the position of this record.
-            position: None,
-        };
-        let record_position = self.write_or_defer(&mut inner, row);
-        inner
-            .configs_awaiting_deletion_record
-            .retain(|t| t.topic_name != topic);
-
+        // If the record could not be appended, the deletion is *deferred* to the next snapshot.
         let is_deferred = record_position.is_none();
         if is_deferred && !self.is_writer() {
             // `prepare_deletion` has checked that this broker was the writer. Since then, the
@@ -109,9 +96,43 @@ impl StateLog {
             metadata.topics.apply_logged(deletion);
         }
 
-        // Forget the topic's offsets and request modes now. Add the deletion to
-        // `pending_deletions`, so that the queues are removed once the deletion is durable. A
-        // deferred deletion has no record yet, so it takes effect at the current end of the log.
+        self.begin_pending_deletion(&mut inner, topic, record_position);
+        Ok(())
+    }
+
+    /// Blocks the queues of `topic`, and appends its deletion record. Returns the log position of
+    /// the record, or `None` if it cannot be appended and the next snapshot has to record the
+    /// deletion.
+    fn block_and_log_deletion(&self, inner: &mut StateLogInner, topic: &str) -> Option<u64> {
+        // Block the queues first, so that no message of the deleted topic follows the deletion
+        // record in the log.
+        self.store.set_topic_blocked(topic, true);
+
+        let row = StateLogRow::TopicDeleted {
+            topic: topic.to_owned(),
+            // `None` means that the deletion takes effect at the position of this record.
+            position: None,
+        };
+        let record_position = self.write_or_defer(inner, row);
+
+        // Later snapshots must no longer include the topic.
+        inner
+            .configs_awaiting_deletion_record
+            .retain(|t| t.topic_name != topic);
+        record_position
+    }
+
+    /// Forgets the offsets and request modes of a deleted topic. Adds the deletion to
+    /// `pending_deletions`, so that the queues are removed once the deletion is durable.
+    ///
+    /// `record_position` is the log position of the deletion record. A deletion that has no record
+    /// yet takes effect at the current end of the log.
+    fn begin_pending_deletion(
+        &self,
+        inner: &mut StateLogInner,
+        topic: &str,
+        record_position: Option<u64>,
+    ) {
         let log_end = self.store.appended_offset();
         let deletion = PendingTopicDeletion {
             topic: topic.to_owned(),
@@ -121,7 +142,6 @@ impl StateLog {
         self.forget_topic(topic, deletion.deletion_phy_offset);
         inner.metadata_end_phy_offset = Some(log_end);
         inner.pending_deletions.push(deletion);
-        Ok(())
     }
 
     /// Deletes a consumer group and its request modes. If `deletes_offsets` is set, also deletes

@@ -76,6 +76,24 @@ impl StateLog {
             time_ms: self.clock.now_ms(),
         };
 
+        let (ends, includes_light_queues) = self.queue_ends_for_fork();
+
+        tracing::warn!(
+            position = fork_id.position,
+            "the log may have lost its tail; consumers that have read past its end will continue with the first new message"
+        );
+        self.forks.create(fork_id, ends, includes_light_queues);
+
+        // Append the fork to the log. If that is not possible now, a later write appends it.
+        if self.must_log_forks()
+            && let Err(error) = self.write_changes(inner)
+        {
+            tracing::warn!(%error, "the fork of the log is appended later");
+        }
+    }
+
+    /// Returns the current end offsets of the queues, and whether the light queues are included.
+    fn queue_ends_for_fork(&self) -> (QueueEnds, bool) {
         // A queue that cannot be read counts as empty. At worst, its consumers then receive
         // duplicates.
         let mut ends = QueueEnds::new();
@@ -102,19 +120,7 @@ impl StateLog {
                 ends.insert(name, [(0, queue.max_offset)].into());
             }
         }
-
-        tracing::warn!(
-            position = fork_id.position,
-            "the log may have lost its tail; consumers that have read past its end will continue with the first new message"
-        );
-        self.forks.create(fork_id, ends, includes_light_queues);
-
-        // Append the fork to the log. If that is not possible now, a later write appends it.
-        if self.must_log_forks()
-            && let Err(error) = self.write_changes(inner)
-        {
-            tracing::warn!(%error, "the fork of the log is appended later");
-        }
+        (ends, includes_light_queues)
     }
 
     /// Whether the fork table has changes that must be appended to the log.

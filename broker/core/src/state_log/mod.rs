@@ -35,7 +35,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use protocol::body::TopicConfig;
-use runtime::sync::{Mutex, RwLock};
+use runtime::sync::{Mutex, MutexGuard, RwLock};
 use store::{Clock, MessageStore};
 
 use self::deletion::PendingTopicDeletion;
@@ -345,23 +345,7 @@ impl StateLog {
     /// messages continues. Waits for the repair of a corrupted state record. If a read fails for
     /// another reason, the store is poisoned.
     pub fn begin_writing(&self, prepare: impl FnOnce() -> DelayProgress) {
-        // Apply the rest of the log. If a read fails on a corrupted record, wait for the repair and
-        // try again. If there is no repair to wait for, poison the store.
-        let mut inner = loop {
-            let wait_count = self.store.repair_wait_count();
-            let mut inner = self.inner.lock();
-            if self.catch_up_before_writing(&mut inner) {
-                break inner;
-            }
-
-            // Release the lock while waiting, because requests need it too.
-            drop(inner);
-            let awaits_repair = self.store.repair_wait_count() != wait_count;
-            if !awaits_repair || !self.store.pause_for_repair() {
-                self.poison_unreadable_store();
-                break self.inner.lock();
-            }
-        };
+        let mut inner = self.catch_up_and_lock();
 
         // This broker may have been the leader before, and have stopped writing because it was
         // wrongly believed to be deposed. It may then have appended records that are not committed
@@ -389,6 +373,28 @@ impl StateLog {
         // If the log may have lost its tail, record a fork before the first new message arrives.
         if self.store.lost_tail().is_some() {
             self.fork_log(&mut inner);
+        }
+    }
+
+    /// Applies the rest of the log, and returns the locked state. If a read fails on a corrupted
+    /// record, waits for the repair and tries again. If there is no repair to wait for, poisons the
+    /// store.
+    fn catch_up_and_lock(&self) -> MutexGuard<'_, StateLogInner> {
+        loop {
+            // The store counts the reads that fail because their record awaits repair.
+            let wait_count = self.store.repair_wait_count();
+            let mut inner = self.inner.lock();
+            if self.catch_up_before_writing(&mut inner) {
+                return inner;
+            }
+
+            // Release the lock while waiting, because requests need it too.
+            drop(inner);
+            let awaits_repair = self.store.repair_wait_count() != wait_count;
+            if !awaits_repair || !self.store.pause_for_repair() {
+                self.poison_unreadable_store();
+                return self.inner.lock();
+            }
         }
     }
 

@@ -69,51 +69,27 @@ impl StateLog {
         // If this broker was the master before, drop the topic deletions that it left unfinished.
         self.abandon_deletions(inner);
 
-        // A *reload* derives the state from the log anew. It is needed if the state may contain
-        // changes that the log lacks, for example because the log was truncated.
-        let truncation_count = self.store.truncation_count();
-        let was_truncated = inner.seen_log_truncation_count != truncation_count;
-        inner.seen_log_truncation_count = truncation_count;
-        let is_reload = self.must_reload.swap(false, Ordering::AcqRel) || was_truncated;
+        let is_reload = self.prepare_reload_if_needed(inner);
 
         // Consumers may have committed offsets directly to this slave. Drop the commits that a new
         // record invalidates with a deletion or an offset reset. `end` is the queue offset after
         // the last visible record.
         let end = self.check_slave_commits();
 
-        // The current state may have come from files or from a master. Records that are older than
-        // the state must not replace it, so find the first record that is newer. `state_log_offset`
-        // returns the queue offset of that record.
-        //
-        // The file of consumer offsets is *foreign* if another program has written it.
-        // `state_log_offset` then returns `None`, and the state counts as newer than the whole log.
-        let has_foreign_offsets = self.offsets.state_log_offset().is_none();
-        let first_newer_than_state = self
-            .offsets
-            .state_log_offset()
-            .map_or(end, |offset| offset.min(end));
-        self.offsets.set_state_log_offset(first_newer_than_state);
+        let (first_newer_than_state, has_foreign_offsets) = self.settle_state_log_offset(end);
 
-        if was_truncated {
-            // After a truncation, the messages of a deleted topic may have been replicated again,
-            // so the topic's queues have to be emptied again.
-            inner.must_replay_topic_deletions = true;
-        }
-
-        // Only the records in `start..end` are new. A reload treats all records as new.
-        if is_reload {
-            inner.next_queue_offset = 0;
-            inner.durable_snapshot_phy_offset = 0;
-        }
+        // Only the records in `start..end` are new.
         let start = inner.next_queue_offset;
         inner.next_queue_offset = end;
 
-        // Search only the new records for a snapshot, unless the state is detached merely because
-        // it was loaded from files. Any new record makes such a state stale. Changes can be applied
-        // only on top of a snapshot, so search the whole log in that case.
+        // Normally, search only the new records for a snapshot. The exception is a state that is
+        // detached merely because it was loaded from files. Any new record makes such a state
+        // stale, and changes can be applied only on top of a snapshot. So search the whole log.
         let is_attached = inner.snapshot_phy_range.is_some();
         let is_file_state_stale = !is_attached && !inner.is_explicitly_detached && start < end;
         let search_from = if is_file_state_stale { 0 } else { start };
+
+        // Load the newest snapshot, or else apply the new changes.
         let attach_result = match self.newest_snapshot(search_from..end) {
             Ok(Some(last_snapshot_record)) => self.load_snapshot(
                 inner,
@@ -142,6 +118,46 @@ impl StateLog {
             Ok(Attachment::Detached) | Err(_) => self.set_snapshot(inner, None),
         }
         attach_result.map(drop)
+    }
+
+    /// Returns whether the state must be *reloaded*, that is, derived from the log anew. If so,
+    /// makes all records count as new.
+    ///
+    /// A reload is needed if the state may contain changes that the log lacks, for example because
+    /// the log was truncated.
+    fn prepare_reload_if_needed(&self, inner: &mut StateLogInner) -> bool {
+        let truncation_count = self.store.truncation_count();
+        let was_truncated = inner.seen_log_truncation_count != truncation_count;
+        inner.seen_log_truncation_count = truncation_count;
+        if was_truncated {
+            // After a truncation, the messages of a deleted topic may have been replicated again,
+            // so the topic's queues have to be emptied again.
+            inner.must_replay_topic_deletions = true;
+        }
+
+        let is_reload = self.must_reload.swap(false, Ordering::AcqRel) || was_truncated;
+        if is_reload {
+            inner.next_queue_offset = 0;
+            inner.durable_snapshot_phy_offset = 0;
+        }
+        is_reload
+    }
+
+    /// Determines the queue offset of the first record that is newer than the current state, and
+    /// stores it in the table of consumer offsets. The state may have come from files or from a
+    /// master, and older records must not replace it. `end` is the queue offset after the last
+    /// visible record.
+    ///
+    /// Returns the offset, and whether the file of consumer offsets is *foreign*: written by
+    /// another program. With a foreign file, the state counts as newer than the whole log.
+    fn settle_state_log_offset(&self, end: i64) -> (i64, bool) {
+        let has_foreign_offsets = self.offsets.state_log_offset().is_none();
+        let first_newer_than_state = self
+            .offsets
+            .state_log_offset()
+            .map_or(end, |offset| offset.min(end));
+        self.offsets.set_state_log_offset(first_newer_than_state);
+        (first_newer_than_state, has_foreign_offsets)
     }
 
     /// Checks the offsets that consumers have committed directly to this slave against the newly
@@ -312,19 +328,9 @@ impl StateLog {
         newer_than_state: Range<i64>,
         has_foreign_offsets: bool,
     ) -> Result<Attachment, StateLogRecordError> {
-        // The last row of a snapshot gives the queue offset of the snapshot's first record. The
-        // snapshot also lists the end offset of each queue, and `queue_ends_position` is the log
-        // position for which these queue ends are valid.
-        let mut end_row = None;
-        self.visit_rows(&[last_record], |row, _| end_row = Some(row))?;
-        let Some(StateLogRow::SnapshotEnd {
-            first: first_queue_offset,
-            position: queue_ends_position,
-        }) = end_row
-        else {
-            return Err(StateLogRecordError::Damaged);
-        };
+        let (first_queue_offset, queue_ends_position) = self.read_snapshot_end(last_record)?;
 
+        // Find the snapshot's records. The snapshot is unusable if its first record is gone.
         let snapshot_records = self.records(first_queue_offset..last_record.queue_offset + 1)?;
         let Some(first_record) = snapshot_records
             .first()
@@ -356,21 +362,11 @@ impl StateLog {
         self.apply_log_only_state(inner, &mut update, queue_ends_position, is_log_newer);
 
         if !is_log_newer {
-            // The current state is kept, with two exceptions.
-            //
-            // First, a foreign file of offsets makes the whole state count as newer. But the files
-            // of topics and groups may still lag behind the log. So take these two tables from the
-            // log.
-            if has_foreign_offsets && let Some(metadata) = self.metadata.get() {
-                metadata.replace(update.metadata);
-            }
-
-            // Second, the file of offsets may have been written without the offsets in light
-            // queues. Take those from the log too.
-            self.offsets.restore_omitted(update.offsets);
+            self.complete_kept_state(update, has_foreign_offsets);
             return Ok(Attachment::Detached);
         }
 
+        // The log is newer, so replace the state and attach it to this snapshot.
         inner.snapshot_bytes = total_size(&snapshot_records);
         inner.bytes_since_snapshot = total_size(&changes);
         inner.needs_snapshot = false;
@@ -380,6 +376,35 @@ impl StateLog {
             first_record.phy_offset..last_record.phy_offset + u64::from(last_record.size);
         self.set_snapshot(inner, Some(snapshot_range));
         Ok(Attachment::Attached)
+    }
+
+    /// Reads the last row of the snapshot that ends with `last_record`. Returns the queue offset of
+    /// the snapshot's first record, and the log position for which the queue ends that the snapshot
+    /// lists are valid.
+    fn read_snapshot_end(
+        &self,
+        last_record: StateRecordEntry,
+    ) -> Result<(i64, u64), StateLogRecordError> {
+        let mut end_row = None;
+        self.visit_rows(&[last_record], |row, _| end_row = Some(row))?;
+        match end_row {
+            Some(StateLogRow::SnapshotEnd { first, position }) => Ok((first, position)),
+            _ => Err(StateLogRecordError::Damaged),
+        }
+    }
+
+    /// Completes a state that is kept because the log is not newer. Takes from `update`, the state
+    /// in the log, only the parts that the JSON files may lack.
+    fn complete_kept_state(&self, update: MergedStateLogChanges, has_foreign_offsets: bool) {
+        // A file of offsets that another program has written makes the whole state count as newer.
+        // But the files of topics and groups may still lag behind the log. So take these two tables
+        // from the log.
+        if has_foreign_offsets && let Some(metadata) = self.metadata.get() {
+            metadata.replace(update.metadata);
+        }
+
+        // The file of offsets may have been written without the offsets in light queues.
+        self.offsets.restore_omitted(update.offsets);
     }
 
     /// Applies the parts of a snapshot that are stored only in the log and in no other file. These

@@ -502,23 +502,12 @@ impl StateLog {
             encoder.extend(metadata.snapshot_rows(self.row_limit()));
         }
 
+        // Encode the state of delayed messages and of consumers.
         encoder.extend(inner.delay_progress.rows_since(&DelayProgress::default()));
         let modes = self.request_modes.rows();
         encoder.extend(modes.into_iter().map(StateLogRow::RequestMode));
         self.snapshot_delivered_messages(log_start, &mut encoder);
-
-        // The snapshot includes all consumer offsets, so none of them remains to be logged.
-        self.offsets.clear_unlogged();
-
-        // A light queue is an additional queue that a message can enter, such as that of a lite
-        // topic. A consumer offset in such a queue may be *idle*: it is then kept outside the table
-        // of active offsets, and moves into that table when it changes. So encode the light queues
-        // with their idle offsets first, and the active offsets second. Otherwise an offset that
-        // moves in between would be missed.
-        self.snapshot_light_queues(inner, &mut encoder);
-        let offsets = self.offsets.rows(ITEMS_PER_ROW);
-        encoder.extend(offsets.into_iter().map(StateLogRow::Offsets));
-
+        self.snapshot_consumer_offsets(inner, &mut encoder);
         if let Some(locks) = self.locks.get() {
             encoder.extend(locks.rows().into_iter().map(StateLogRow::QueueLock));
         }
@@ -526,6 +515,7 @@ impl StateLog {
         // Encode the *forks*, which are the places at which the log has lost its tail.
         let forks = self.forks.snapshot_rows();
         encoder.extend(forks.into_iter().map(StateLogRow::Forks));
+
         let subscriptions = self.lite_subscriptions.snapshot_rows();
         encoder.extend(
             subscriptions
@@ -535,7 +525,8 @@ impl StateLog {
         self.snapshot_queue_ends(inner, &mut encoder);
 
         // The last row names the queue offset of the snapshot's first record. No record of the
-        // snapshot is appended yet, so that offset is the current end of the state topic's queue.
+        // snapshot is appended yet, so the first one will land at the end of the state topic's
+        // queue.
         let state_queue = self.store.find_queue(STATE_TOPIC, 0);
         let first_record_offset = state_queue.map_or(0, |queue| queue.end_offset());
         encoder.push(&StateLogRow::SnapshotEnd {
@@ -543,6 +534,25 @@ impl StateLog {
             position,
         });
         encoder.bodies
+    }
+
+    /// Encodes the light queues and all consumer offsets, and marks the offsets as logged.
+    fn snapshot_consumer_offsets(
+        &self,
+        inner: &StateLogInner,
+        encoder: &mut StateLogRecordEncoder,
+    ) {
+        // The snapshot includes all consumer offsets, so none of them remains to be logged.
+        self.offsets.clear_unlogged();
+
+        // A light queue is an additional queue that a message can enter, such as that of a lite
+        // topic. A consumer offset in such a queue may be *idle*: it is then kept outside the table
+        // of active offsets, and moves into that table when it changes. So encode the light queues
+        // with their idle offsets first, and the active offsets second. Otherwise an offset that
+        // moves in between would be missed.
+        self.snapshot_light_queues(inner, encoder);
+        let offsets = self.offsets.rows(ITEMS_PER_ROW);
+        encoder.extend(offsets.into_iter().map(StateLogRow::Offsets));
     }
 
     /// Encodes the topic deletions whose log position is after `log_start` into a snapshot. Older

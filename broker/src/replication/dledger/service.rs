@@ -661,7 +661,7 @@ fn open_member(
     let committed_phy_offset = startup_state
         .committed_phy_offset
         .min(store.written_offset());
-    let visible_phy_offset = Arc::new(AtomicU64::new(committed_phy_offset));
+    let committed_position = Arc::new(AtomicU64::new(committed_phy_offset));
 
     // The log and the state file retry failed disk operations, until the broker stops or its store
     // has failed.
@@ -678,19 +678,21 @@ fn open_member(
     let log = RaftCommitLog::new(Arc::clone(store), sync_flush)?.retry_while(can_recover.clone());
     let state_file = RaftStateFile::new(
         &startup_state.directory,
-        Arc::clone(&visible_phy_offset),
+        Arc::clone(&committed_position),
         Arc::clone(store),
         sync_flush,
     )
     .retry_while(can_recover);
 
-    // The member may have lost log entries that it had acknowledged, either in a crash or because
-    // its log was replaced with an older copy. Only the store can detect a replacement. The state
-    // file is in the log's directory, so it was replaced too, and lacks the member's newer votes.
+    // The member may have lost log entries that it had acknowledged, in two ways:
+    // - Its log was replaced with an older copy. Only the store can detect that. The state file is
+    //   in the log's directory, so it was replaced too, and lacks the member's newer votes.
+    // - The member has crashed.
     let may_have_lost_entries = startup_state.raft_state.as_ref().is_some_and(|state| {
         store.was_log_replaced()
             || state.may_have_lost(store.last_shutdown(), store.written_offset())
     });
+
     let settings = RaftSettings {
         id: config.self_id,
         membership: Membership::of_voters(
@@ -724,7 +726,7 @@ fn open_member(
         .remove_file(&startup_state.directory.join(store::RESTORED))
     {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok((member, visible_phy_offset)),
+        _ => Ok((member, committed_position)),
     }
 }
 
@@ -860,6 +862,7 @@ impl RaftDriver {
         let mut next_tick = Instant::now() + Duration::from_millis(TICK_MS);
         let mut timer = pin!(sleep_until(next_tick));
         loop {
+            // `run_due_ticks` below advances `next_tick`, so make the timer follow it.
             if timer.deadline() != next_tick {
                 timer.as_mut().reset(next_tick);
             }

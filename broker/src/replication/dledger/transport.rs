@@ -272,37 +272,48 @@ impl RaftPeerTransport {
     /// peer is cancelled.
     fn start_peer(&self, id: u64, address: &str) -> OutboundPeer {
         let stop = CancellationToken::new();
-        let outboxes = RaftChannelKind::ALL.map(|channel| {
-            let outbox = Arc::new(RaftPeerOutbox::new(channel));
-            let connector = PeerConnector {
-                id,
-                name: display_name(self.identity.id, id),
-                address: address.to_owned(),
-                channel,
-                greeting: handshake::encode(&self.identity, channel),
-                resolver: self.resolver.clone(),
-                tls: Arc::clone(&self.tls),
-                outbox: Arc::clone(&outbox),
-                handler: Arc::clone(&self.handler),
-            };
-
-            let stop = stop.clone();
-            let task = self.runtime.spawn(async move {
-                tokio::select! {
-                    () = stop.cancelled() => {}
-                    () = connector.run() => {}
-                }
-            });
-            let handler = Arc::clone(&self.handler);
-            self.runtime.spawn(report_panic(task, handler));
-            outbox
-        });
+        let outboxes =
+            RaftChannelKind::ALL.map(|channel| self.start_channel(id, address, channel, &stop));
 
         OutboundPeer {
             address: address.to_owned(),
             outboxes,
             stop,
         }
+    }
+
+    /// Starts the task that keeps one channel to the member `id` connected, until `stop` is
+    /// cancelled. Returns the outbox of that channel.
+    fn start_channel(
+        &self,
+        id: u64,
+        address: &str,
+        channel: RaftChannelKind,
+        stop: &CancellationToken,
+    ) -> Arc<RaftPeerOutbox> {
+        let outbox = Arc::new(RaftPeerOutbox::new(channel));
+        let connector = PeerConnector {
+            id,
+            name: display_name(self.identity.id, id),
+            address: address.to_owned(),
+            channel,
+            greeting: handshake::encode(&self.identity, channel),
+            resolver: self.resolver.clone(),
+            tls: Arc::clone(&self.tls),
+            outbox: Arc::clone(&outbox),
+            handler: Arc::clone(&self.handler),
+        };
+
+        let stop = stop.clone();
+        let task = self.runtime.spawn(async move {
+            tokio::select! {
+                () = stop.cancelled() => {}
+                () = connector.run() => {}
+            }
+        });
+        let handler = Arc::clone(&self.handler);
+        self.runtime.spawn(report_panic(task, handler));
+        outbox
     }
 
     /// Queues a message for the member `message.to`, without waiting. A queued message may still

@@ -238,6 +238,7 @@ impl AssignmentRunner<'_> {
     /// only if no other member has the whole log. So this function then still lets slaves connect
     /// and copy the log, and returns [`BeginMasterEpochOutcome::Unsaved`].
     async fn begin_epoch(&self, epoch: u64) -> Result<BeginMasterEpochOutcome, ReplicationError> {
+        // First write what this member has received from the previous master.
         slave::wait_persisted(self.ha_context).await?;
 
         // Make the log end with a whole record, and sync the log. The closure returns the range of
@@ -276,10 +277,12 @@ impl AssignmentRunner<'_> {
         }
         failover.publish_member_state();
 
-        let accepts_slaves = failover.member().leading_epoch() == Some(epoch);
+        // A failed save counts as `Unsaved` only if the member leads anyway, so that slaves can
+        // copy its log.
+        let is_leading = failover.member().leading_epoch() == Some(epoch);
         match save_result {
             Ok(()) => Ok(BeginMasterEpochOutcome::Saved),
-            Err(error) if accepts_slaves => Ok(BeginMasterEpochOutcome::Unsaved(error)),
+            Err(error) if is_leading => Ok(BeginMasterEpochOutcome::Unsaved(error)),
             Err(error) => Err(error.into()),
         }
     }
@@ -411,7 +414,6 @@ impl AssignmentRunner<'_> {
             // An *outage* is the time without a working connection. If this connection was working,
             // a new outage starts now. Otherwise the outage continues, and the failed attempt is
             // logged only if the outage has lasted longer than `QUIET_OUTAGE`.
-            let is_refused = matches!(error, ReplicationError::MasterRefused(_));
             let reason = error.to_string();
             if was_working {
                 tracing::info!(epoch, reason, "the connection to the master has ended");
@@ -426,11 +428,13 @@ impl AssignmentRunner<'_> {
             }
 
             ha_client.set_disconnected(reason);
+            let is_refused = matches!(error, ReplicationError::MasterRefused(_));
             failover.member().master_disconnected(epoch, is_refused);
-            if retry_delay < MAX_RETRY_DELAY {
-                // The delay is below its maximum only for the first few failures of an outage.
-                // Report these failures to the controller at once. The controller may know a newer
-                // master, or may need this report before it elects a new master.
+
+            // Report the first few failures of an outage to the controller at once. The controller
+            // may know a newer master, or may need this report before it elects a new master.
+            let is_early_in_outage = retry_delay < MAX_RETRY_DELAY;
+            if is_early_in_outage {
                 failover.report_now();
             }
 
@@ -487,6 +491,8 @@ impl AssignmentRunner<'_> {
         let failover = self.failover;
         let broker = &context.broker;
         slave::check_identity(context, master_address, master_info)?;
+
+        // The master has responded, so this member must not consider it lost.
         failover
             .member()
             .master_answered(master_info.epochs.highest(), failover.now());
@@ -515,38 +521,8 @@ impl AssignmentRunner<'_> {
             .unwrap_or(log_end)
             .max(log_start);
 
-        // The part after `common_end` will be truncated. Save that part in a separate file first,
-        // so that an administrator can recover its messages.
-        if common_end < log_end {
-            failover
-                .save_copy_before_truncation(common_end..log_end)
-                .await;
-        }
-
-        // Keep the log up to `common_end`, unless the rest records the deletion of a topic. The
-        // master still has that topic, and this broker can rebuild the topic's queues only by
-        // copying the master's whole log. In that case, `kept_end` is the start of the log.
-        //
-        // Discarding the whole log also discards confirmed messages. The mark *untrusted* keeps
-        // this broker from being elected until it has copied those messages again.
-        let kept_end = slave::safe_truncation_point(context, common_end);
-        if kept_end < common_end {
-            failover.mark_log_untrusted().await?;
-        }
-        if kept_end < log_end {
-            broker
-                .ha_client
-                .update(|ha_client| ha_client.truncated_bytes += log_end - kept_end);
-            self.with_store(move |store| store.truncate_to(kept_end))
-                .await?;
-        }
-
-        // `state_log` remembers that topic deletions have removed queues. If the log is empty now,
-        // that note is obsolete, because copying the master's log from the start rebuilds all
-        // queues.
-        if kept_end == log_start {
-            broker.state_log.forget_deleted_queues();
-        }
+        self.discard_diverged_tail(log_start..log_end, common_end)
+            .await?;
 
         // Verify by checksums that the remaining log is a prefix of the master's log, and truncate
         // further if it is not.
@@ -561,6 +537,53 @@ impl AssignmentRunner<'_> {
             .ha_client
             .update(|ha_client| ha_client.is_master_log_unrelated = Some(false));
         Ok(failover.save().await?)
+    }
+
+    /// Truncates this broker's log, which covers `log_range`, so that nothing is left after
+    /// `common_end`. That is the position at which the log diverges from the master's.
+    async fn discard_diverged_tail(
+        &self,
+        log_range: std::ops::Range<u64>,
+        common_end: u64,
+    ) -> Result<(), ReplicationError> {
+        let context = self.ha_context;
+        let failover = self.failover;
+        let broker = &context.broker;
+
+        // The part after `common_end` will be truncated. Save that part in a separate file first,
+        // so that an administrator can recover its messages.
+        if common_end < log_range.end {
+            failover
+                .save_copy_before_truncation(common_end..log_range.end)
+                .await;
+        }
+
+        // Keep the log up to `common_end`, unless the rest records the deletion of a topic. The
+        // master still has that topic, and this broker can rebuild the topic's queues only by
+        // copying the master's whole log. In that case, `kept_end` is the start of the log.
+        let kept_end = slave::safe_truncation_point(context, common_end);
+
+        // Discarding the whole log also discards confirmed messages. The mark *untrusted* keeps
+        // this broker from being elected until it has copied those messages again.
+        if kept_end < common_end {
+            failover.mark_log_untrusted().await?;
+        }
+
+        if kept_end < log_range.end {
+            broker
+                .ha_client
+                .update(|ha_client| ha_client.truncated_bytes += log_range.end - kept_end);
+            self.with_store(move |store| store.truncate_to(kept_end))
+                .await?;
+        }
+
+        // `state_log` remembers that topic deletions have removed queues. If the log is empty now,
+        // that note is obsolete, because copying the master's log from the start rebuilds all
+        // queues.
+        if kept_end == log_range.start {
+            broker.state_log.forget_deleted_queues();
+        }
+        Ok(())
     }
 }
 

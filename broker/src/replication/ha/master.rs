@@ -257,13 +257,13 @@ async fn serve(context: &HaContext, stream: TcpStream, peer: SocketAddr) {
         context.broker.replicas.remove(&replica);
         release_acks(context);
     }
-    if let (
-        Some(failover),
-        Some(MemberSession {
+
+    // In controller mode, also tell the tracker of the in-sync set.
+    if let Some(failover) = context.failover()
+        && let Some(MemberSession {
             epoch,
             connection_id,
-        }),
-    ) = (context.failover(), slave.member_session)
+        }) = slave.member_session
     {
         failover.update_slave_tracker(epoch, |slaves| slaves.disconnect(connection_id));
         failover.publish_member_state();

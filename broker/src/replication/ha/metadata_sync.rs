@@ -1159,16 +1159,7 @@ pub(super) async fn recover_metadata(
     let delay_offsets = fetch_delay_offsets(client, slave).await?;
     let request_modes = fetch_request_modes(client, slave).await?;
 
-    let local_version = None;
-    match fetch_users(broker, client, slave, local_version).await? {
-        UserSyncResponse::Table(users) => {
-            metadata.users.replace_if_newer(users);
-        }
-        UserSyncResponse::NothingToCopy => {}
-        UserSyncResponse::Withheld(reason) => {
-            tracing::warn!(slave, "users are not copied back from the slave: {reason}");
-        }
-    }
+    recover_users(broker, client, slave).await?;
 
     // Apply the records of the copied state log.
     state_log.tick();
@@ -1180,6 +1171,7 @@ pub(super) async fn recover_metadata(
         state_log.detach();
     }
 
+    // Without the state log, take the topics and the groups from the slave's tables.
     if !state_log.is_attached() {
         let topics = admin(client).topic_configs(slave).await?;
         let groups = admin(client).subscription_groups(slave).await?;
@@ -1232,6 +1224,26 @@ pub(super) async fn recover_metadata(
         Ok(true) => Ok(()),
         _ => Err(MetadataSyncError::NotSaved),
     }
+}
+
+/// Copies the users of the slave at the address `slave` back to this master, if the slave's table
+/// is newer. If the slave withholds its users, only logs a warning.
+async fn recover_users(
+    broker: &BrokerState,
+    client: &RemotingClient,
+    slave: &str,
+) -> Result<(), MetadataSyncError> {
+    let local_version = None;
+    match fetch_users(broker, client, slave, local_version).await? {
+        UserSyncResponse::Table(users) => {
+            broker.metadata.users.replace_if_newer(users);
+        }
+        UserSyncResponse::NothingToCopy => {}
+        UserSyncResponse::Withheld(reason) => {
+            tracing::warn!(slave, "users are not copied back from the slave: {reason}");
+        }
+    }
+    Ok(())
 }
 
 fn admin(client: &RemotingClient) -> AdminClient {

@@ -103,6 +103,7 @@ pub(super) async fn run(context: &HaContext) {
             continue;
         };
 
+        // Follow the master until the connection ends or the master changes.
         let initial_offset = broker.store.appended_offset();
         let started_at = Instant::now();
         let reason =
@@ -135,6 +136,8 @@ pub(super) async fn run(context: &HaContext) {
             retry_pause = MIN_RETRY_PAUSE;
             log_throttle.record_success(Instant::now());
         }
+
+        // Pause before reconnecting. A role change ends the pause early.
         let _ = timeout(retry_pause, role_receiver.changed()).await;
         retry_pause = (retry_pause * 2).min(MAX_RETRY_PAUSE);
     }
@@ -792,7 +795,9 @@ pub(super) async fn copy(
         }
     };
 
+    // The first report tells the master where the stream begins.
     stream.write_all(&start.report()).await?;
+
     let mut last_read_at = Instant::now();
     let mut last_write_at = Instant::now();
     let mut appender = HaStreamAppender::new(context);
@@ -817,6 +822,7 @@ pub(super) async fn copy(
             return Ok(());
         }
 
+        // `log_grown` completes when this slave may acknowledge more than it has reported.
         let has_unreported_data = reported_offset < store.appended_offset();
         let log_grown = context
             .ha
@@ -835,6 +841,8 @@ pub(super) async fn copy(
                     return Ok(());
                 }
                 last_read_at = Instant::now();
+
+                // Append the data, and report as much of it as may be acknowledged already.
                 let appended_bytes = appender.feed(&input[..length]).await?;
                 throughput_meter.count(context, appended_bytes);
                 if acks_after_flush {
@@ -845,11 +853,13 @@ pub(super) async fn copy(
                 }
 
                 if let Some((failover, epoch)) = controller_mode {
+                    // Record that the master is alive. The result says whether this slave may
+                    // extend the master's lease. It may not, for example, once it has told the
+                    // controller that the master is lost.
                     let may_extend_lease = failover.member().master_heard(epoch, failover.now());
                     if let Some(time_ms) = appender.unanswered_ping_time_ms.take() {
                         // Always answer a ping with a report, to show that this slave is alive.
-                        // But do not always extend the lease: for example, this slave may already
-                        // have told the controller that the master is lost.
+                        // Only the echo extends the lease.
                         offset_to_report = Some(ackable_offset());
                         ping_to_echo = may_extend_lease.then_some(time_ms);
                     }
@@ -871,6 +881,8 @@ pub(super) async fn copy(
                     store.request_flush();
                 }
                 throughput_meter.tick(context);
+
+                // A report also serves as the heartbeat of an idle slave.
                 if last_write_at.elapsed() >= heartbeat_interval {
                     offset_to_report = Some(ackable_offset());
                 }
@@ -964,6 +976,7 @@ impl<'a> HaStreamAppender<'a> {
             match event {
                 HaStreamEvent::Confirm(position) => self.pending_confirm_offset = Some(position),
                 HaStreamEvent::Ping(time_ms) => self.unanswered_ping_time_ms = Some(time_ms),
+                // A heartbeat has no data, and names the position at which the stream continues.
                 HaStreamEvent::Heartbeat(position) => {
                     let local_end = store.appended_offset();
                     if local_end != 0 && position != local_end {
@@ -974,6 +987,7 @@ impl<'a> HaStreamAppender<'a> {
                     }
                     ha_client.observe_master_end(position);
                 }
+                // A chunk of `size` bytes begins. Its bytes follow as `Data` events.
                 HaStreamEvent::Begin { position, size } => {
                     let local_end = store.appended_offset();
                     if local_end == 0 && position != 0 {
@@ -991,9 +1005,9 @@ impl<'a> HaStreamAppender<'a> {
                 HaStreamEvent::Data {
                     position, bytes, ..
                 } => {
-                    // If the first data of a connection follows a whole record, it must begin a new
-                    // record. The store's confirm offset is always the end of a whole record, so
-                    // make this check if the data begins at that offset.
+                    // Check the first data of a connection. If it begins at the store's confirm
+                    // offset, which is always the end of a whole record, it must be the start of a
+                    // new record.
                     let is_first_data = !self.has_appended;
                     self.has_appended = true;
                     if is_first_data

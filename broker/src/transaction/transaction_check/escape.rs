@@ -92,14 +92,14 @@ impl TransactionCheckService {
             next_offset = last_offset + 1;
             let records = self.read_open_records(offsets, end_offset);
 
-            // Skip a message whose transaction has ended, or whose topic was deleted.
-            let has_transaction_ended = |half: &HalfMessage<'_>| {
+            // A message need not be sent if its transaction has ended, or if its topic was deleted.
+            let is_obsolete = |half: &HalfMessage<'_>| {
                 table.is_finished(half.offset) || is_of_deleted_topic(&self.state, half)
             };
 
-            // Send only one message for each transaction. A master may append a copy of a half
-            // message, and then close the original. If the log was truncated between these two
-            // steps, both messages are open.
+            // Choose the messages to send, at most one for each transaction. A master may append a
+            // copy of a half message, and then close the original. If the log was truncated between
+            // these two steps, both messages are open.
             let mut seen_originals = HashSet::new();
             let mut to_send = Vec::new();
             let mut skipped = Vec::new();
@@ -107,15 +107,14 @@ impl TransactionCheckService {
                 .iter()
                 .filter_map(|record| HalfMessage::parse(record))
             {
-                if !has_transaction_ended(&half)
-                    && seen_originals.insert(half.offset.original_queue_offset)
-                {
+                if !is_obsolete(&half) && seen_originals.insert(half.offset.original_queue_offset) {
                     to_send.push(half);
                 } else {
                     skipped.push(half);
                 }
             }
 
+            // Send the messages, and close each one that another master has accepted.
             let messages: Vec<_> = to_send.iter().map(outgoing).collect();
             for (half, outcome) in to_send.iter().zip(other_masters.send(&messages)) {
                 match outcome {
@@ -130,10 +129,9 @@ impl TransactionCheckService {
                 }
             }
 
-            // A skipped message may still count as open although its transaction has ended. Close
-            // such a message. Otherwise `commit_sent` could not move the consumer offset of the
-            // half queue past it.
-            for half in skipped.iter().filter(|half| has_transaction_ended(half)) {
+            // An obsolete message may still count as open, so close it. Otherwise `commit_sent`
+            // could not move the consumer offset of the half queue past it.
+            for half in skipped.iter().filter(|half| is_obsolete(half)) {
                 table.finish(half.offset, end_offset);
                 table.mark_moved(half.offset, end_offset);
             }

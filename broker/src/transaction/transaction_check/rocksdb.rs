@@ -119,6 +119,7 @@ impl TransactionCheckService {
             }
         }
 
+        // The half messages after the last op message are all open.
         for half in halves {
             open_positions.insert(half?);
         }

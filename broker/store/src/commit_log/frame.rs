@@ -358,7 +358,7 @@ impl RaftFramePositionIndex {
         }
 
         // Each segment has a table with the offsets of its frames. Load only the last segment's
-        // table now, to find the last entry, and check that the log ends with that entry.
+        // table now, which is needed to find the last entry.
         if let Some(segment) = inner.segments.back_mut() {
             let (offsets, saved_count) = load_table(
                 &log,
@@ -366,6 +366,8 @@ impl RaftFramePositionIndex {
                 segment.first_entry.index,
                 Some(end),
             )?;
+
+            // The log must end with that entry, or with padding that fills the rest of the segment.
             let last_position =
                 segment.base_offset + u64::from(offsets.last().copied().unwrap_or(0));
             let is_segment_full = end == segment.base_offset + log.segment_size();
@@ -929,6 +931,8 @@ fn load_table(
     end: Option<u64>,
 ) -> Result<(Vec<u32>, usize), StoreError> {
     let limit = end.unwrap_or(u64::MAX).min(base + log.segment_size());
+
+    // Read the cached offsets, and drop those at or past `limit`.
     let mut offsets = read_sidecar(log, base);
     offsets.truncate(offsets.partition_point(|offset| base + u64::from(*offset) < limit));
 
@@ -936,9 +940,9 @@ fn load_table(
     // expected Raft index.
     let mut position = base;
     if let Some(last) = offsets.last() {
-        let frame = frame_at(log, base + u64::from(*last))?.filter(|frame| {
-            frame.index == first_index + offsets.len() as u64 - 1 && frame.end() <= limit
-        });
+        let expected_index = first_index + offsets.len() as u64 - 1;
+        let frame = frame_at(log, base + u64::from(*last))?
+            .filter(|frame| frame.index == expected_index && frame.end() <= limit);
         match frame {
             Some(frame) => position = frame.end(),
             None => offsets.clear(),
@@ -950,6 +954,7 @@ fn load_table(
     let mut buffer = Vec::new();
     let mut buffered_range = 0..0u64;
     while position + FRAME_HEADER as u64 <= limit {
+        // Refill the buffer unless it holds the whole header. Stop if the log ends too early.
         let header_end = position + FRAME_HEADER as u64;
         if position < buffered_range.start || header_end > buffered_range.end {
             buffer.resize(WALK_BUFFER, 0);

@@ -209,22 +209,35 @@ impl CommitLogScanBuffer<'_> {
         let Some(bytes) = self.get(position, size)? else {
             return Ok(None);
         };
-        let Some(record) = StoredRecord::parse(bytes, true).filter(|r| r.phy_offset == position)
-        else {
+        let parse = |check_crc| {
+            StoredRecord::parse(bytes, check_crc).filter(|record| record.phy_offset == position)
+        };
+
+        let with_crc_check = true;
+        let Some(record) = parse(with_crc_check) else {
+            // The record is invalid. Only its body is damaged if the header checksum matches, and
+            // if the log is known to reach past the record, which rules out a torn write.
             let end = position + size as u64;
-            let record = StoredRecord::parse(bytes, false).filter(|record| {
-                record.phy_offset == position
-                    && end <= log.known_min_end()
-                    && HeaderCheck::of(bytes) == HeaderCheck::Intact
-            });
+            let without_crc_check = false;
+            let record = match parse(without_crc_check) {
+                Some(record)
+                    if end <= log.known_min_end()
+                        && HeaderCheck::of(bytes) == HeaderCheck::Intact =>
+                {
+                    Some(record)
+                }
+                _ => None,
+            };
             if record.is_some() {
                 list_corruption(log, position..end);
             }
             return Ok(record.map(|record| (record, bytes)));
         };
 
-        // A record cannot be torn if a checksum covers all its bytes. That is the case inside a
-        // Raft frame, and for a record with a header checksum.
+        // The body's CRC does not cover the end of the record, so a crash may have *torn* the
+        // record there. The signs of that are a zero as the last byte, and no data after the
+        // record. A record cannot be torn if a checksum covers all its bytes, which is the case
+        // inside a Raft frame, and for a record with a header checksum.
         let is_torn = !is_in_frame
             && record.ends_with_zero()
             && HeaderCheck::of(bytes) == HeaderCheck::Unchecked

@@ -169,11 +169,14 @@ impl<'a> LogVerifier<'a> {
         Ok(&buffered[..buffered.len().min((end - range.start) as usize)])
     }
 
-    /// Returns the end of the intact item that starts at `position`, if there is one.
+    /// Returns the end of the intact *item* that starts at `position`, if there is one. An item is
+    /// a Raft frame, the padding at the end of a segment, or a record.
     pub(crate) fn item_end(&mut self, position: u64) -> io::Result<Option<u64>> {
         let segment_end = self.segment_end(position);
         let head = self.bytes(position..position + FRAME_HEADER as u64)?;
 
+        // Of a frame with records, only the header is an item, because the records are items of
+        // their own. Any other frame is verified as a whole.
         if begins_frame(head) {
             let frame = RaftFrameHeader::parse(head)
                 .filter(|frame| frame.phy_offset == position && frame.end() <= segment_end);
@@ -189,6 +192,7 @@ impl<'a> LogVerifier<'a> {
             });
         }
 
+        // Padding is intact if it reaches exactly to the end of the segment.
         if let PeekResult::Blank { size } = record::peek(head) {
             return Ok((position + size as u64 == segment_end).then_some(segment_end));
         }
@@ -200,6 +204,9 @@ impl<'a> LogVerifier<'a> {
         if record::is_valid(bytes, position) {
             return Ok(Some(position + len));
         }
+
+        // The record was hashed in vain. `search_budget` limits how much of such work a search
+        // does.
         self.search_budget = self.search_budget.saturating_sub(len);
         Ok(None)
     }

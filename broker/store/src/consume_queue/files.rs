@@ -244,7 +244,8 @@ impl ConsumeQueueStore {
             return Ok(());
         }
 
-        // Each iteration writes the units that belong to one file.
+        // Each iteration encodes the next units that belong to one file into `encode_buffer`, and
+        // writes them. `first_unit_position` is their byte position within the whole queue.
         while let Some(first_unit_position) =
             self.encode_unwritten_units(queue, &mut flush_state.encode_buffer)
         {
@@ -266,6 +267,8 @@ impl ConsumeQueueStore {
                     .repeat(((first_unit_position - file_start) / UNIT as u64) as usize);
                 write_all_at(&*self.disk, &file, &fillers, 0)?;
             }
+
+            // Write the units, and remember the file for the next sync.
             write_all_at(
                 &*self.disk,
                 &file,
@@ -278,6 +281,7 @@ impl ConsumeQueueStore {
                 queue.dir.join(file_name(file_start)),
             ));
 
+            // Record the new file and the written units in the queue's state.
             let mut inner = queue.inner.lock();
             if is_new_file {
                 // If the queue has skipped whole files to get here, its older files are no longer
@@ -511,8 +515,10 @@ impl ConsumeQueueStore {
         queue: &ConsumeQueue,
         new_max_offset: i64,
     ) -> Result<(), StoreError> {
+        // Keep the background thread from writing units meanwhile.
         let _flush_state = self.flush_state.lock();
 
+        // Truncate the queue in memory first.
         let previously_written_until = {
             let mut inner = queue.inner.lock();
             let old_max_offset = queue.max_offset.load(Ordering::Relaxed);
@@ -568,10 +574,9 @@ impl ConsumeQueueStore {
     /// Returns the log position of the newest record that any queue still points to, or `None` if
     /// all queues are empty. Light queues do not count for this result.
     pub(crate) fn truncate_to(&self, position: u64) -> Result<Option<u64>, StoreError> {
-        // A queue that is loaded after this call must drop such units too. Loading drops the units
-        // that point to `truncate_units_from_phy_offset` or beyond, so the last step of this
-        // function sets that field to `obsolete_from`. If an earlier truncation has set the field
-        // to a lower position, keep that position.
+        // A queue that is loaded after this call must drop its units from the log position
+        // `obsolete_from` on. That is `position`, unless an earlier truncation has set a lower
+        // limit. The new limit is stored at the end of this function.
         let obsolete_from = self
             .truncate_units_from_phy_offset
             .load(Ordering::Acquire)

@@ -16,7 +16,8 @@ impl ConsumeQueueStore {
             return Ok(queue.clone());
         }
 
-        // Check again under the lock, because another thread may just have loaded the queue.
+        // The mutex of `end_if_empty` also lets only one thread load the queue. Check again under
+        // that lock, because another thread may just have done so.
         let load_guard = slot.end_if_empty.lock();
         if let Some(queue) = slot.loaded.get() {
             return Ok(queue.clone());
@@ -85,6 +86,8 @@ impl ConsumeQueueStore {
         let mut inner = queue.inner.lock();
         inner.file_start_positions = self.usable_files(queue).map_err(io)?;
 
+        // Find three queue offsets: where the files begin, where their written units end, and where
+        // the valid units end.
         let first_offset = inner
             .file_start_positions
             .first()
@@ -111,6 +114,7 @@ impl ConsumeQueueStore {
             }
         }
 
+        // The queue ends at `valid_end`, and has no units in memory yet.
         inner.cached_tail_start_offset = valid_end;
         inner.written_until_queue_offset = valid_end;
         queue.next_append_offset.store(valid_end, Ordering::Relaxed);
@@ -118,6 +122,7 @@ impl ConsumeQueueStore {
         let file_starts = inner.file_start_positions.clone();
         drop(inner);
 
+        // Erase the invalid units, and move the queue's start past the units of expired records.
         self.zero_after_end(queue, valid_end, &file_starts)
             .map_err(|e| StoreError::io("cut", &queue.dir, e))?;
         self.correct_min_offset(queue, self.log.min_offset())

@@ -271,6 +271,7 @@ impl MessageStore {
             return Err(PutError::NotLeader);
         }
 
+        // `queue_flags` has each flag that is set for any queue of the batch.
         let queue_flags = messages
             .iter()
             .fold(0, |flags, message| flags | message.queue.flags());
@@ -297,8 +298,9 @@ impl MessageStore {
             self.run_frame_append_hook(frame_index, state, term, total_bytes)?;
         }
 
-        // Copy the records into the ring. In a Raft log, the records are first collected in
-        // `frame_body`, and then enter the ring as one frame. A frame must not span two segments.
+        // The batch is accepted, so copy its records into the ring. In a Raft log, the records are
+        // first collected in `frame_body`, and then enter the ring as one frame. A frame must not
+        // span two segments.
         let store_timestamp = self.next_store_timestamp(state);
         let mut frame_body = std::mem::take(&mut state.raft_frame_buffer);
         if is_raft_log {
@@ -525,7 +527,8 @@ impl MessageStore {
 
         // Replicated records are dispatched by reading them from the log. Switch to that mode if
         // necessary, but only after the broker's own appends have been dispatched.
-        if self.reput_from_offset.load(Ordering::Acquire) == u64::MAX {
+        let is_reading_from_log = self.reput_from_offset.load(Ordering::Acquire) != u64::MAX;
+        if !is_reading_from_log {
             if self.confirm_offset() < end {
                 return Err(PutError::Busy(
                     "the broker's own messages are not in their queues yet",

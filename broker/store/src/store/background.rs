@@ -159,16 +159,19 @@ impl MessageStore {
             tracing::warn!(%error, "could not save the positions of the Raft entries");
         }
 
-        // Saving the table of the light queues may fail on a full disk. That is harmless: the next
-        // start only has to read more of the light queues' journal.
-        let save_table = || recovery::ignore_disk_full(self.queues.light_queue_index.save_if_due());
-
         // After a device error, write all files again even if nothing has changed. Otherwise a
         // round that writes nothing would succeed, and the store would conclude that the disk works
         // again.
         let force_sync = self.is_background_write_failing.load(Ordering::Acquire)
             && matches!(*self.pause_reason.lock(), NotWritableReason::DeviceError(_));
-        match self.save_offsets(force_sync).and_then(|()| save_table()) {
+
+        // Save the queues and the offsets, and then the table of the light queues. If the disk is
+        // too full for that table, the next start only has to read more of the light queues'
+        // journal.
+        let save_result = self
+            .save_offsets(force_sync)
+            .and_then(|()| recovery::ignore_disk_full(self.queues.light_queue_index.save_if_due()));
+        match save_result {
             Ok(()) => self
                 .is_background_write_failing
                 .store(false, Ordering::Release),
@@ -240,7 +243,8 @@ impl MessageStore {
             return Ok(());
         }
 
-        // `must_sync` implies `is_sync_due`, so the snapshot exists whenever it is needed.
+        // Sync the queues and the index if necessary, which yields the new queue table. `must_sync`
+        // implies `is_sync_due`, so the snapshot always exists in that case.
         let new_queue_table = match queue_ends_snapshot {
             Some(snapshot) if must_sync => Some(self.sync_queues_and_index(
                 &mut checkpoint_writer,
@@ -378,38 +382,10 @@ impl MessageStore {
         are_queues_synced: bool,
     ) {
         let log_synced_end = self.flushed_offset();
-        let log_synced_timestamp = self.last_flushed_store_timestamp.load(Ordering::Acquire);
+        self.update_apache_checkpoint(checkpoint_writer, progress, are_queues_synced);
+
         let queues_synced_end = checkpoint_writer.dispatch_synced_phy_offset;
         let recovery_checkpoint = &mut checkpoint_writer.recovery_checkpoint;
-
-        // Apache's checkpoint has the store timestamp of the newest record that is on disk, once
-        // for the log ("physic") and once for the queues ("logics"). Never move these timestamps
-        // back.
-        let apache_checkpoint = &mut recovery_checkpoint.apache_checkpoint;
-        apache_checkpoint.physic_msg_timestamp = apache_checkpoint
-            .physic_msg_timestamp
-            .max(log_synced_timestamp);
-        if are_queues_synced {
-            apache_checkpoint.logics_msg_timestamp = apache_checkpoint
-                .logics_msg_timestamp
-                .max(progress.last_store_timestamp);
-        }
-
-        // When Apache's broker recovers from a kill, it deletes each index file whose newest entry
-        // is later than `index_msg_timestamp` (`IndexService.load`). The broker then indexes only
-        // the last seconds of the log again, so the older entries of a deleted file would be lost.
-        // Therefore keep `index_msg_timestamp` ahead of all entries, even if the index is not
-        // synced.
-        if self.index.is_some() {
-            let ahead_of_entries =
-                progress.last_store_timestamp + crate::recovery::checkpoint::SAFETY_MS;
-            apache_checkpoint.index_msg_timestamp =
-                apache_checkpoint.index_msg_timestamp.max(ahead_of_entries);
-        }
-
-        // This broker does not maintain the confirm offset in Apache's checkpoint. Clear any value
-        // that Apache's broker has left, because that value would be stale.
-        apache_checkpoint.confirm_phy_offset = 0;
 
         // After a power cut, recovery reads the log from the checkpoint's
         // `dispatch_synced_phy_offset` on. Both the queues and the log must be synced up to that
@@ -432,6 +408,42 @@ impl MessageStore {
             .and_then(IndexService::last_phy)
             .unwrap_or(u64::MAX);
         self.update_fingerprints(recovery_checkpoint);
+    }
+
+    /// Updates the part of the recovery checkpoint that Apache's broker reads. The arguments are
+    /// those of [`Self::update_recovery_checkpoint`].
+    fn update_apache_checkpoint(
+        &self,
+        checkpoint_writer: &mut CheckpointWriter,
+        progress: &DispatchProgress,
+        are_queues_synced: bool,
+    ) {
+        let log_synced_timestamp = self.last_flushed_store_timestamp.load(Ordering::Acquire);
+        let checkpoint = &mut checkpoint_writer.recovery_checkpoint.apache_checkpoint;
+
+        // The checkpoint has the store timestamp of the newest record that is on disk, once for the
+        // log ("physic") and once for the queues ("logics"). Never move these timestamps back.
+        checkpoint.physic_msg_timestamp = checkpoint.physic_msg_timestamp.max(log_synced_timestamp);
+        if are_queues_synced {
+            checkpoint.logics_msg_timestamp = checkpoint
+                .logics_msg_timestamp
+                .max(progress.last_store_timestamp);
+        }
+
+        // When Apache's broker recovers from a kill, it deletes each index file whose newest entry
+        // is later than `index_msg_timestamp` (`IndexService.load`). The broker then indexes only
+        // the last seconds of the log again, so the older entries of a deleted file would be lost.
+        // Therefore keep `index_msg_timestamp` ahead of all entries, even if the index is not
+        // synced.
+        if self.index.is_some() {
+            let ahead_of_entries =
+                progress.last_store_timestamp + crate::recovery::checkpoint::SAFETY_MS;
+            checkpoint.index_msg_timestamp = checkpoint.index_msg_timestamp.max(ahead_of_entries);
+        }
+
+        // This broker does not maintain the confirm offset in Apache's checkpoint. Clear any value
+        // that Apache's broker has left, because that value would be stale.
+        checkpoint.confirm_phy_offset = 0;
     }
 
     /// Updates the fingerprints in the recovery checkpoint `offsets`. The fingerprints identify

@@ -285,6 +285,7 @@ impl MessageStore {
                 let mut record_ranges = self.read_records(&locations, &mut bytes)?.into_iter();
 
                 for unit in &remaining_units[..unit_count] {
+                    // Parse the unit's record, if there is one, and take its key.
                     let range = if has_record(unit) {
                         record_ranges.next().flatten()
                     } else {

@@ -157,6 +157,8 @@ impl MessageStore {
     /// may begin and end inside a record. Returns the end of the part that is intact, which is
     /// `range.end` unless a corrupted range was found and listed for repair. May block.
     ///
+    /// `cursor` remembers the record boundary at which the previous call stopped, and is updated.
+    ///
     /// Bytes that are still in memory are not read from their file, so they count as intact.
     ///
     /// # Errors
@@ -167,8 +169,9 @@ impl MessageStore {
             return Ok(range.end);
         }
 
-        // Continue at the cursor if it is valid and close. Otherwise begin at the start of the range,
-        // which is usually the start of a record.
+        // Continue at the cursor, unless the log was truncated since, or the cursor lies more than
+        // one record of the maximum size before the range. Otherwise begin at the start of the
+        // range, which is usually the start of a record.
         let truncation_count = self.log.truncation_count();
         let is_cursor_valid = cursor.truncation_count == truncation_count;
         let earliest_start = range
@@ -251,8 +254,8 @@ impl MessageStore {
         self.queues.units(queue, offset, index + 1, out)
     }
 
-    /// Rebuilds the unit at `offset` from the log, together with the wrong units around it. A unit
-    /// whose record is lost becomes a filler.
+    /// Rebuilds the *unit* (queue entry) at `offset` from the log, together with the wrong units
+    /// around it. A unit whose record is lost becomes a *filler*, which points to no record.
     ///
     /// Fails if a part of the log that may contain these records awaits repair.
     #[cold]
@@ -263,19 +266,20 @@ impl MessageStore {
             return Ok(());
         }
 
-        // The records lie between those of the nearest correct units. These two units are rebuilt
-        // too, because their tag hashes may be corrupted.
+        // Find the nearest correct unit on each side, with its offset. The records of the wrong
+        // units lie between the records of these two.
         let before = self.first_correct_unit(queue, (queue_offsets.start..offset).rev())?;
         let after = self.first_correct_unit(queue, offset + 1..queue_offsets.end)?;
-        let is_in_order = |(_, first): &(i64, CqUnit)| {
-            after.is_none_or(|(_, last)| first.phy_offset < last.phy_offset)
-        };
-        if !before.as_ref().is_none_or(is_in_order) {
+        if let (Some((_, unit_before)), Some((_, unit_after))) = (before, after)
+            && unit_before.phy_offset >= unit_after.phy_offset
+        {
             return Err(io::Error::other(
                 "the queue's entries contradict each other",
             ));
         }
 
+        // Read that part of the log. Include the two correct units, because their tag hashes may be
+        // corrupted. On a side without a correct unit, continue to the queue's start or end.
         let (first_offset, scan_start) = match before {
             Some((offset, unit)) => (offset, unit.phy_offset as u64),
             None => (queue_offsets.start, self.log.min_offset()),
@@ -286,12 +290,15 @@ impl MessageStore {
         };
         let units_in_log = self.units_from_log(queue, scan_start..scan_end)?;
 
+        // Compare each stored unit with the log. If the scan found no record for a unit, the unit
+        // stays as long as it is plausible, and otherwise becomes a filler.
+        let may_have_expired = before.is_none();
         let mut corrections = Vec::new();
         for offset in first_offset..end_offset {
             let stored = self.queues.unit(queue, offset).map_err(io::Error::other)?;
             let correct = match (units_in_log.get(&offset), stored) {
                 (Some(unit), _) => *unit,
-                (None, Some(unit)) if self.may_be_correct(unit, before.is_none()) => unit,
+                (None, Some(unit)) if self.may_be_correct(unit, may_have_expired) => unit,
                 (None, Some(unit)) if self.points_into_queue(queue, unit)? => unit,
                 (None, _) => CqUnit::FILLER,
             };
@@ -300,6 +307,7 @@ impl MessageStore {
             }
         }
 
+        // Apply the corrections, unless a truncation of the log has made them outdated.
         let is_current = || self.log.truncation_count() == truncation_count;
         if !corrections.is_empty() && self.queues.replace_units(queue, &corrections, is_current)? {
             self.report_corrections(queue, &corrections);
@@ -365,13 +373,15 @@ impl MessageStore {
                 || self.log.corrupted_ranges.around(position).is_some())
     }
 
-    /// Returns the units for those records of `queue` that start in `range`, by queue offset.
+    /// Scans `range` of the log, and returns the *units* (queue entries) for the records of `queue`
+    /// that start there, by queue offset. Fails if a corrupted part of the range awaits repair.
     fn units_from_log(
         &self,
         queue: &ConsumeQueue,
         range: Range<u64>,
     ) -> io::Result<BTreeMap<i64, CqUnit>> {
-        // The scan can be long, so do not begin it if it is certain to fail.
+        // The scan can be long, so do not begin it if it is certain to fail. `is_record_lost` is
+        // called only for its error, which it returns if the position awaits repair.
         for listed in self.log.corrupted_ranges.report().awaiting_repair {
             if range.contains(&listed.range.start) {
                 self.is_record_lost(listed.range.start)?;
@@ -385,6 +395,7 @@ impl MessageStore {
             while position < range.end.min(end) {
                 let span = verifier.span_at(position)?;
                 if !span.is_intact {
+                    // Skip the corrupted span, but fail if it awaits repair.
                     self.is_record_lost(position)?;
                 } else if let Some(bytes) = verifier.unverified_record(position)?
                     && let Some(record) = StoredRecord::parse(bytes, false)
@@ -405,6 +416,8 @@ impl MessageStore {
         })
     }
 
+    /// Logs the corrections that were made in a queue, and counts the rebuilt entries. Each
+    /// correction has a queue offset and the new entry, which is a filler if the message is lost.
     fn report_corrections(&self, queue: &ConsumeQueue, corrections: &[(i64, CqUnit)]) {
         let topic = queue.topic();
         let queue_id = queue.queue_id();

@@ -246,9 +246,12 @@ impl MessageStore {
             self.get(None, request, purpose, out, Some(&mut buffer), units)
         };
 
-        // Here, `Cold` means that the first record or its unit is corrupted. A unit has been rebuilt
-        // by now, and a record is usually repaired within moments. If the record is given up, its
-        // unit has to be rebuilt too, which takes one more read.
+        // This read may use the disk, so `Cold` can only mean that the first record or its queue
+        // entry is corrupted. Retry up to twice:
+        // - The first retry usually succeeds, because the failed read has rebuilt a corrupted
+        //   entry, and a record is repaired within moments.
+        // - If the record was given up instead, the first retry rebuilds its entry, so a second
+        //   retry is needed.
         let mut outcome = read();
         for _ in 0..2 {
             if outcome != NonBlockingGetOutcome::Cold {
@@ -289,6 +292,9 @@ impl MessageStore {
         }
     }
 
+    /// Whether `filter` is known to reject a newly arrived message. The record is read from the
+    /// *ring*, the in-memory cache of the log's tail. Returns false if the record has left the
+    /// ring, or if `budget` does not cover the work.
     fn rejects_arrival(
         &self,
         arrival: &DispatchedMessage,
@@ -302,7 +308,8 @@ impl MessageStore {
         let size = arrival.size as usize;
         let apply = |record: &[u8]| filter.apply(record, |steps| budget.spend(steps));
 
-        // A record that lies in one chunk of the ring is filtered in place, without a copy.
+        // The ring passes the record in one piece for each chunk that it touches. A record in one
+        // piece is filtered in place. A split record is assembled first, and filtered afterwards.
         let mut verdict = FilterVerdict::NotApplied;
         let mut split_record = Vec::new();
         let is_in_ring = self
@@ -583,6 +590,9 @@ impl<'a> QueueScan<'a> {
 
         while self.scanned_units < self.max_units && self.has_more_units() {
             self.load_units(units_per_load, units)?;
+
+            // With a filter, charge the work of examining these units to the budget. Without a
+            // filter, the units show how much space the output needs.
             if !matches!(self.request.filter, MessageFilter::All) {
                 let steps = units.len() * self.request.filter.steps_per_unit();
                 if !self.budget.spend(steps) {
@@ -596,7 +606,9 @@ impl<'a> QueueScan<'a> {
                 // Skip a unit that has no record, or whose record is in a log file that is gone.
                 let phy_offset = unit.phy_offset as u64;
                 if unit.is_filler() || !unit.is_written() || phy_offset < self.removed_below {
-                    // Recovery leaves a filler for a corrupted record, until the record is repaired.
+                    // A *filler* normally only pads the queue. But recovery also leaves a filler
+                    // for a corrupted record, and a consumer must not skip that record while it
+                    // awaits repair.
                     if unit.is_filler() && store.log.corrupted_ranges.has_pending_gaps() {
                         return ControlFlow::Break(ScanStop::Corrupted);
                     }
@@ -674,6 +686,9 @@ impl<'a> QueueScan<'a> {
                 && queues
                     .light_queue_index
                     .units_in_memory(topic, offset, count, units));
+
+        // The records of these units may be copied from the *ring*, the in-memory cache of the
+        // log's tail, if they lie at or after `ring_start`.
         self.ring_start = self.store.tail_cache.min_offset();
         if is_in_memory {
             return ControlFlow::Continue(());
@@ -690,8 +705,8 @@ impl<'a> QueueScan<'a> {
             return ControlFlow::Break(ScanStop::Unreadable);
         }
 
-        // A unit from a file may be corrupted, so its record must be verified. Only the path that
-        // reads the record from the log's file does that.
+        // A unit from a file may be corrupted, so its record must be verified. That happens only
+        // when the record is read from the log's file. So bypass the ring for these units.
         if !self.queue.is_light_queue {
             self.ring_start = u64::MAX;
         }

@@ -107,36 +107,24 @@ impl RecoveredStoreComponents {
     ) -> Result<Self, StoreError> {
         let root = &config.root;
         let store_dir_lock = lock_and_check(config)?;
-        let exists = |path: PathBuf| {
-            disk.exists(&path)
-                .map_err(|e| StoreError::io("look at", path, e))
-        };
 
-        // Find out how the previous process ended. `flush_state` is what that process recorded
-        // about its syncs, and is `None` after a reboot. If one of its writes or syncs failed
-        // (`io_failed`), the page cache may show data that is not on disk.
+        // Phase 1: find out how the previous process ended.
+        //
+        // `flush_state` is what that process recorded about its syncs, and is `None` after a
+        // reboot. If one of its writes or syncs failed (`io_failed`), the page cache may show data
+        // that is not on disk.
         let (flush_state_file, flush_state) =
             CommitLogFlushStateFile::open(Arc::clone(disk), root)?;
         let io_failed = flush_state.is_some_and(|state| state.io_failed);
-        let was_clean = !exists(abort_file(config))? && !io_failed;
+        let was_clean = !file_exists(&**disk, abort_file(config))? && !io_failed;
         if io_failed {
             drop_cached_queues_and_index(config, &**disk)?;
         }
 
+        // Phase 2: open the files. `lost_tail` marks a log that may have lost its newest records.
         let (log, compaction_point_file) = open_log(config, disk)?;
         let queues = open_queues(config, disk, &log)?;
-
-        // After a power cut or a restore, the log may lack its tail, that is, its newest records.
-        // `lost_tail` is a marker file that remembers this across restarts.
-        //
-        // Every broker writes the file `checkpoint`, but no backup contains it. So a log without
-        // that file was restored. Detect this now, because the next step creates the file.
-        let lost_tail = LostTailMarker::open(Arc::clone(disk), root)?;
-        if log.last_end() > 0 && !exists(root.join("checkpoint"))? {
-            // The marker holds the end of the log, which is filled in after the recovery.
-            let placeholder_log_end = 0;
-            lost_tail.set(placeholder_log_end);
-        }
+        let lost_tail = open_lost_tail_marker(config, disk, &log)?;
 
         let (checkpoint_files, saved_checkpoint, mut recovery_checkpoint) =
             StoreCheckpointFiles::open(Arc::clone(disk), root)?;
@@ -155,14 +143,12 @@ impl RecoveredStoreComponents {
         );
         let index = open_index(config, disk, clock, &previous_run)?;
 
-        // After a power cut, reset the progress of timer delivery to its last synced state. This
-        // must happen before the recovery saves the new boot id, because a later start can then no
-        // longer detect the power cut.
+        // Phase 3: recover.
+        //
+        // Restore the timer progress before the recovery saves the new boot id, because a later
+        // start can then no longer detect the power cut.
         if previous_run.last_shutdown() == LastShutdown::PowerLost {
-            let directory = timer_dir(root);
-            let result = discard_unsynced_progress(&**disk, &directory)
-                .map_err(|e| StoreError::io("restore the timer progress in", &directory, e));
-            recovery::ignore_disk_full(result)?;
+            restore_timer_progress(config, &**disk)?;
         }
 
         // Find the end of the log, and make queues and index match it.
@@ -202,8 +188,9 @@ impl RecoveredStoreComponents {
         // tries again.
         recovery::ignore_disk_full(queues.import_light_queues(clock.now_ms()))?;
 
-        // After an unclean stop, the next sync must include the queue files that the previous
-        // process wrote.
+        // Phase 4: deal with the data that the previous process may have left unsynced.
+        //
+        // After an unclean stop, the next sync must include the queue files that it wrote.
         if !was_clean {
             queues.mark_all_unsynced();
         }
@@ -228,12 +215,13 @@ impl RecoveredStoreComponents {
             end
         };
 
+        // Phase 5: index the entries of a Raft log, save the results of the recovery, and mark the
+        // store as running.
         let raft_frame_index = match compaction_point_file {
             Some(point) => Some(RaftFramePositionIndex::open(log.clone(), point, end)?),
             None => None,
         };
 
-        // Save the results of the recovery, and mark the store as running.
         let checkpoint = invalidate_stale_checkpoints(
             &**disk,
             &checkpoint_files,
@@ -267,6 +255,40 @@ impl RecoveredStoreComponents {
             previous_run_end_phy_offset,
         })
     }
+}
+
+fn file_exists(disk: &dyn Disk, path: PathBuf) -> Result<bool, StoreError> {
+    disk.exists(&path)
+        .map_err(|e| StoreError::io("look at", path, e))
+}
+
+/// Opens the marker file which remembers across restarts that the log may lack its *tail*, that is,
+/// its newest records. Sets the marker if the log was restored from a backup.
+///
+/// Every broker writes the file `checkpoint`, but no backup contains it. So a log without that file
+/// was restored. Call this function before that file is created.
+fn open_lost_tail_marker(
+    config: &StoreConfig,
+    disk: &Arc<dyn Disk>,
+    log: &CommitLogSegments,
+) -> Result<LostTailMarker, StoreError> {
+    let marker = LostTailMarker::open(Arc::clone(disk), &config.root)?;
+    let was_restored = log.last_end() > 0 && !file_exists(&**disk, config.root.join("checkpoint"))?;
+    if was_restored {
+        // The marker holds the end of the log, which is filled in after the recovery.
+        let placeholder_log_end = 0;
+        marker.set(placeholder_log_end);
+    }
+    Ok(marker)
+}
+
+/// Resets the progress of timer delivery to its last synced state. A full disk is not an error.
+fn restore_timer_progress(config: &StoreConfig, disk: &dyn Disk) -> Result<(), StoreError> {
+    let directory = timer_dir(&config.root);
+    let result = discard_unsynced_progress(disk, &directory)
+        .map_err(|e| StoreError::io("restore the timer progress in", &directory, e));
+    recovery::ignore_disk_full(result)?;
+    Ok(())
 }
 
 /// Locks the directories of the store and of its log, and checks that this broker can open the

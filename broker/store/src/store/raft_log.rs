@@ -494,6 +494,7 @@ impl MessageStore {
     /// Returns true if the log's files were truncated, and false if all removed bytes were still
     /// only in memory.
     fn truncate_unconfirmed(&self, position: u64) -> Result<bool, StoreError> {
+        // Stop all syncing, writing and appending.
         let _flushing = self.flush_lock.lock();
         let _writer = self.writer.lock();
         let mut state = self.append_state.lock();
@@ -518,7 +519,8 @@ impl MessageStore {
         // `_retrying` lives.
         let _retrying = self.monitored_disk.retry_on(RetriedErrors::AllTemporary);
 
-        // Remove the entries from the frame index, and move the watermarks back to `position`.
+        // Remove the entries from the index of Raft frames. A failure of the store calls listeners,
+        // so the append lock is released first.
         let read_header = |frame_position| self.header_at(frame_position);
         if let Err(error) = self.frame_index()?.truncate_to(position, read_header) {
             drop(state);
@@ -526,6 +528,7 @@ impl MessageStore {
             return Err(error);
         }
 
+        // Move back the *watermarks*, which say how far the log is appended, written and so on.
         for watermark in [
             &self.requested_confirm_offset,
             &self.flushed_offset,

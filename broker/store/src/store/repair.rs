@@ -76,21 +76,25 @@ impl MessageStore {
     /// If the log cannot be read.
     pub fn plan_repair(&self, start: u64) -> Result<Option<RepairPlan>, StoreError> {
         let truncation_count = self.log.truncation_count();
-        let found = self
+        let current_range = self
             .search_for_corruption(start)
             .map_err(self.read_error())?;
-        let Some(corrupted) = found.filter(|range| range.start == start) else {
+        let Some(corrupted) = current_range.filter(|range| range.start == start) else {
             self.log.corrupted_ranges.remove(start..start + 1);
             return Ok(None);
         };
 
+        // Choose the *anchor*: the bytes directly after the corrupted range, which show whether
+        // another member's log has the same history. The anchor lies within one segment.
         let segment_size = self.log.segment_size();
         let anchor_limit = (corrupted.end + 1).next_multiple_of(segment_size);
         let anchor_end = (corrupted.end + ANCHOR_BYTES)
             .min(anchor_limit)
             .min(self.verifiable_end());
 
-        // The rest of a long range must have room for a filler.
+        // Choose the part that this step repairs. A long range takes several steps. It is split
+        // only if the rest has room for a *filler*, the record that replaces data which cannot be
+        // repaired.
         let is_long = corrupted.end - start > MAX_STEP_BYTES + FILLER_BYTES;
         let wanted_end = if is_long {
             start + MAX_STEP_BYTES
@@ -121,12 +125,16 @@ impl MessageStore {
         })
     }
 
-    /// Verifies `copy`, and overwrites the corrupted range with the intact records in it. Blocks.
+    /// Repairs the range of `plan` from `copy`, which holds the bytes of another member's log.
+    /// Blocks.
+    ///
+    /// Only the intact *items* of the copy are used: records, padding and Raft frames.
     ///
     /// # Errors
     ///
     /// If the log cannot be read or written, or was truncated since the plan was made.
     pub fn repair(&self, plan: &RepairPlan, copy: &LogCopy) -> Result<RepairOutcome, StoreError> {
+        // The copy is useless if it comes from a log with another history, or has no intact item.
         let history = self.compare_anchor(plan, copy).map_err(self.read_error())?;
         let mut items = self.usable_items(plan, copy).map_err(self.read_error())?;
         if history == History::Different || items.is_empty() {
@@ -141,14 +149,16 @@ impl MessageStore {
             return Ok(RepairOutcome::Undecided);
         }
 
-        // Padding can extend beyond the copy, but only its first bytes matter.
+        // Find the bytes of each item in the copy. A padding item can extend beyond the copy, but
+        // only its first bytes matter.
         let bytes_of = |item: &Range<u64>| {
             let rest = &copy.wanted[(item.start - plan.wanted.start) as usize..];
             &rest[..rest.len().min((item.end - item.start) as usize)]
         };
         let pieces = items.iter().map(|item| (item.start, bytes_of(item)));
 
-        // Restore the units first. After a crash in between, a read then finds the range again.
+        // Restore the records' queue entries (*units*) before the log. After a crash in between, a
+        // read then finds the corrupted range again.
         for item in &items {
             self.restore_unit(bytes_of(item))?;
         }
@@ -166,7 +176,8 @@ impl MessageStore {
         Ok(RepairOutcome::Repaired)
     }
 
-    /// Compares the records after the corrupted range with those of the copy.
+    /// Finds out whether this log and another member's log have the same history. Compares the
+    /// records after the corrupted range (the *anchor*) with those in `copy`.
     ///
     /// A record's header contains its position and its store time. If one header is equal in both
     /// logs, then both are copies of the same log up to there.
@@ -182,12 +193,15 @@ impl MessageStore {
             let mut position = start;
 
             while position < plan.anchor.end.min(end) {
+                // Take the next item of this log. Corrupted bytes, padding and fillers prove
+                // nothing.
                 let span = own.span_at(position)?;
                 position = span.range.end;
                 if !span.is_intact || is_padding_or_filler(own, &span.range)? {
                     continue;
                 }
 
+                // One equal header settles the question.
                 let header_end = span
                     .range
                     .end
@@ -197,7 +211,9 @@ impl MessageStore {
                     return Ok(History::Same);
                 }
 
-                // The copy may only be corrupted here too. It differs if it has another record.
+                // The headers differ, but the copy may just be corrupted here. The histories count
+                // as different only if the copy has another intact record in this place. Keep
+                // looking, because a later equal header still proves a common history.
                 if let Some(other_start) =
                     other.find_item(span.range.start..position.min(copy_end))?
                     && let Some(other_end) = other.item_end(other_start)?
@@ -210,8 +226,11 @@ impl MessageStore {
         })
     }
 
-    /// Returns the intact items of `copy`, without fillers. Returns none if an item contradicts
-    /// what is left of this store's own bytes.
+    /// Returns the log ranges of the intact *items* (records, padding and Raft frames) in `copy`,
+    /// another member's bytes for the corrupted range. Fillers, which only replace lost records,
+    /// are left out.
+    ///
+    /// Returns an empty list if any item contradicts what is left of this store's own bytes.
     fn usable_items(&self, plan: &RepairPlan, copy: &LogCopy) -> io::Result<Vec<Range<u64>>> {
         let start = plan.wanted.start;
         let copy_end = plan.wanted.end.min(start + copy.wanted.len() as u64);
@@ -231,7 +250,10 @@ impl MessageStore {
                     continue;
                 }
 
-                // If only the body of a record is corrupted, its header identifies it.
+                // The item contradicts this log in two cases:
+                // - This log has an intact header there (only the body is corrupted), and the item
+                //   has a different header.
+                // - The item extends past the corrupted range, into intact bytes.
                 let header = item.start..item.start + record::MIN_HEAD as u64;
                 let has_intact_header = own
                     .unverified_record(item.start)?
@@ -334,8 +356,9 @@ impl MessageStore {
         })
     }
 
-    /// Returns the items that replace `range`, with their positions. Returns `None` if the range
-    /// may contain the header of a Raft frame, whose index and term cannot be made up.
+    /// Builds the *fillers* for a corrupted `range`: placeholder records that replace the lost
+    /// data. Returns the log position and the bytes of each filler, or `None` if the range cannot
+    /// be filled.
     fn fillers_for(
         &self,
         range: &Range<u64>,
@@ -345,14 +368,19 @@ impl MessageStore {
 
         let (is_fillable, store_timestamp) = self.with_verifier(|verifier, _| {
             let is_fillable = if self.is_raft_log() {
+                // The index and the term in the header of a Raft frame cannot be made up. So the
+                // range must be exactly one record, as shown by its size field or its inner
+                // lengths.
                 let bytes = verifier.bytes(range.start..range.start + len.min(MAX_ITEM_BYTES))?;
                 let has_size = record::i32_at(bytes, 0).map(i64::from) == Some(len as i64);
                 !begins_frame(bytes) && (has_size || record::has_consistent_lengths(bytes))
             } else {
+                // The range must become the segment's padding, or have room for a record.
                 ends_segment || len >= MIN_RECORD as u64
             };
 
-            // Use the time of the next record, so that the store times stay in order.
+            // The fillers get the store time of the next record, so that the store times stay in
+            // order. That record may follow a frame header.
             let next_head_len = (FRAME_HEADER + record::STORE_TIMESTAMP_HEAD) as u64;
             let next = verifier.bytes(range.end..range.end + next_head_len)?;
             let next_time = record::store_timestamp(next)
@@ -360,6 +388,8 @@ impl MessageStore {
             Ok((is_fillable, next_time.unwrap_or(self.clock.now_ms())))
         })?;
 
+        // A range at the end of a segment becomes one blank record. Any other range is divided into
+        // fillers of `FILLER_BYTES`, of which the last one takes all remaining bytes.
         let range = range.clone();
         let count = if ends_segment {
             1
@@ -393,7 +423,8 @@ impl MessageStore {
             return Err(NotWritableReason::Shutdown.into());
         }
 
-        // A sync can briefly expose old bytes, so the range may be intact again by now.
+        // Write nothing if the plan is outdated: the log was truncated, or the range is intact
+        // again. The latter is possible because a sync can briefly expose old bytes.
         let intact_item = self
             .with_verifier(|verifier, _| verifier.item_end(plan.corrupted.start))
             .map_err(self.read_error())?;
@@ -415,7 +446,8 @@ impl MessageStore {
         drop(flush_guard);
 
         sync_result.map_err(|e| {
-            // Linux reports a failed write only once, and it may have been that of a new record.
+            // Linux reports a failed write only once, and this error may concern a new record in
+            // the same file. A later sync would not notice that loss, so mark the store as failed.
             self.poison(format!("fdatasync {}: {e}", segment.path.display()));
             StoreError::sync(&segment.path, e)
         })

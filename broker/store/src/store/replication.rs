@@ -23,21 +23,7 @@ impl MessageStore {
     /// If `position` is invalid, pending writes time out, or the store or a file operation fails.
     pub fn truncate_to(&self, position: u64) -> Result<(), StoreError> {
         // Phase 1: prepare. Nothing is removed yet, so it is safe to return an error.
-        //
-        // Write and sync the bytes that stay in the log. Some of them may be only in the tail
-        // cache, which the truncation empties.
-        self.write_before_truncation(position)?;
-        self.flush_all_written();
-
-        // Loading a queue needs file descriptors. Phase 2 would have to wait for free descriptors
-        // with all locks held. Therefore load all queues now, while a temporary error can simply be
-        // returned. Any other error is ignored here, because it occurs again when the queues are
-        // truncated.
-        if let Err(error) = self.queues.load_all()
-            && (error.is_descriptor_shortage() || error.is_device_error())
-        {
-            return Err(error);
-        }
+        self.prepare_truncation(position)?;
 
         // Stop all syncing, saving, writing and appending.
         let _flushing = self.flush_lock.lock();
@@ -56,14 +42,12 @@ impl MessageStore {
             return Err(NotWritableReason::Poisoned(reason).into());
         }
 
-        // Write out queues and index. If the disk is full, the data stays in memory.
-        let queues_result = self.queues.write_dirty(self.tail_cache.min_offset());
-        let index_result = self.index.as_ref().map_or(Ok(()), IndexService::write);
-        let are_entries_written = queues_result.is_ok() && index_result.is_ok();
-        ignore_disk_full(queues_result)?;
-        ignore_disk_full(index_result)?;
+        // The new checkpoint depends on whether all entries have reached their files.
+        let are_entries_written = self.write_queues_and_index()?;
 
-        // Phase 2: truncate the queues and the index. This is the point of no return.
+        // Phase 2: truncate the queues and the index. This is the point of no return. They come
+        // before the log, because a crash in between then leaves only records that the queues and
+        // the index lack, which recovery repairs.
         //
         // While `_retrying` lives, a file operation that fails with a device error is repeated
         // until it succeeds. The error paths below are for the errors that are not retried, such as
@@ -81,13 +65,11 @@ impl MessageStore {
             .messages_awaiting_confirm
             .retain(|message| message.phy_offset < position);
 
-        // Truncate the queues and the index before the log. A crash in between leaves a log with
-        // records that the queues and the index lack, which recovery repairs.
-        //
-        // The *queue table* is a file that records each queue's range of offsets. Remove it first.
-        // Otherwise the next start would find the queues shorter than recorded, and conclude that
-        // data was lost.
+        // The *queue table* is a file that records each queue's range of offsets. Remove it before
+        // the queues shrink. Otherwise the next start would find the queues shorter than recorded,
+        // and conclude that data was lost.
         remove_queue_table(&*self.disk, &self.config)?;
+
         let last_record_position = match retry_on_shortage(|| self.queues.truncate_to(position)) {
             // `u64::MAX` means that no queue points to any record.
             Ok(last_record_position) => last_record_position.unwrap_or(u64::MAX),
@@ -123,6 +105,37 @@ impl MessageStore {
         self.truncation_count.fetch_add(1, Ordering::AcqRel);
 
         self.reset_recovery_checkpoint(&mut checkpoint, last_record_position, are_entries_written)
+    }
+
+    /// Does the part of a truncation that precedes taking its locks: syncs the log, and loads all
+    /// queues.
+    fn prepare_truncation(&self, position: u64) -> Result<(), StoreError> {
+        // Write and sync the bytes that stay in the log. Some of them may be only in the tail
+        // cache, which the truncation empties.
+        self.write_before_truncation(position)?;
+        self.flush_all_written();
+
+        // Loading a queue needs file descriptors. The truncation would have to wait for free
+        // descriptors with all locks held. Therefore load all queues now, while a temporary error
+        // can simply be returned. Any other error is ignored here, because it occurs again when the
+        // queues are truncated.
+        if let Err(error) = self.queues.load_all()
+            && (error.is_descriptor_shortage() || error.is_device_error())
+        {
+            return Err(error);
+        }
+        Ok(())
+    }
+
+    /// Writes the entries of the queues and the index that are only in memory. Returns false if the
+    /// disk is full, in which case entries stay in memory.
+    fn write_queues_and_index(&self) -> Result<bool, StoreError> {
+        let queues_result = self.queues.write_dirty(self.tail_cache.min_offset());
+        let index_result = self.index.as_ref().map_or(Ok(()), IndexService::write);
+        let are_entries_written = queues_result.is_ok() && index_result.is_ok();
+        ignore_disk_full(queues_result)?;
+        ignore_disk_full(index_result)?;
+        Ok(are_entries_written)
     }
 
     /// Stops the current truncation and all later ones from waiting for a failing disk. They give
@@ -265,13 +278,16 @@ impl MessageStore {
     ///
     /// If the log is not empty, `position` is not a valid start, or on an I/O error.
     pub fn start_at(&self, position: u64) -> Result<(), StoreError> {
+        // Keep the background threads from creating or deleting segments meanwhile.
         let _resetting = self.commit_log_reset_lock.lock();
+
         // The queues may still have outdated end offsets from a log that this store had earlier
         // (the *former log*). After this call, the slave corrects these offsets with
         // `set_queue_end_lazily`. That function skips queues that are not loaded, so load all
         // queues now.
         self.queues.load_all()?;
 
+        // Stop all syncing, writing and appending.
         let _flushing = self.flush_lock.lock();
         let _writer = self.writer.lock();
         let mut append_state = self.append_state.lock();
@@ -306,23 +322,43 @@ impl MessageStore {
             self.queues.rewind_to(position)?;
         }
 
-        // Replace the log's files with an empty one at `position`. Nothing remains to be flushed,
-        // neither from this process nor from the broker's previous run.
-        //
-        // A half-replaced log would be unusable, so all temporary errors are retried until
-        // `retrying` is dropped.
-        let retrying = self.monitored_disk.retry_on(RetriedErrors::AllTemporary);
+        self.replace_log_files(position)?;
+        self.move_watermarks_to(position);
+
+        // Queue entries that point to `position` or beyond belong to the former log. They are
+        // removed when their queue is loaded.
+        self.queues.set_obsolete_from(position);
+
+        // Continue appending at the new start, with an empty tail cache.
+        append_state.tail_cache_writer = self.tail_cache.reset(position);
+        append_state.segment_end_phy_offset = position + self.log.segment_size();
+        append_state.messages_to_dispatch.clear();
+        Ok(())
+    }
+
+    /// Replaces the log's files with an empty one at `position`, and clears the index of the light
+    /// queues.
+    fn replace_log_files(&self, position: u64) -> Result<(), StoreError> {
+        // A half-replaced log would be unusable, so all temporary errors are retried while
+        // `_retrying` lives.
+        let _retrying = self.monitored_disk.retry_on(RetriedErrors::AllTemporary);
+
+        // Nothing remains to be flushed, neither from this process nor from the broker's previous
+        // run.
         self.flush_state_file.begin(position)?;
         self.previous_run_end_phy_offset.store(0, Ordering::Release);
+
         self.log.clear(position)?;
         // Create the first file now, because a broker that restarts without any file would treat
         // the log as missing. If the file cannot be created now, the first write tries again.
         let _ = self.log.ensure(position);
         self.queues.light_queue_index.clear()?;
-        drop(retrying);
+        Ok(())
+    }
 
-        // The *watermarks* are the positions that say how far the log is written, flushed and so
-        // on. Move all of them to the new start.
+    /// Moves all *watermarks* to `position`. These are the positions that say how far the log is
+    /// written, flushed and so on.
+    fn move_watermarks_to(&self, position: u64) {
         for watermark in [
             &self.confirm_offset,
             &self.requested_confirm_offset,
@@ -339,16 +375,6 @@ impl MessageStore {
             self.reput_from_offset.store(position, Ordering::Release);
         }
         self.debug_check_watermarks();
-
-        // Queue entries that point to `position` or beyond belong to the former log. They are
-        // removed when their queue is loaded.
-        self.queues.set_obsolete_from(position);
-
-        // Continue appending at the new start, with an empty tail cache.
-        append_state.tail_cache_writer = self.tail_cache.reset(position);
-        append_state.segment_end_phy_offset = position + self.log.segment_size();
-        append_state.messages_to_dispatch.clear();
-        Ok(())
     }
 
     /// Appends up to `max` raw bytes of the log to `out`, starting at `position`. Stops at the

@@ -100,8 +100,10 @@ impl MessageStore {
         let percent = self.disk_percent();
         let is_full = percent > limit;
 
-        // Return if nothing changes. A pause continues while its failed writes are outstanding, or
-        // while the disk stays full.
+        // Return if nothing changes, which is the case in three situations:
+        // - Writes are paused, and the failed writes are still outstanding.
+        // - Writes are paused because of a full disk, and the disk is still full.
+        // - Writes are not paused, and the disk is not full.
         if self.are_writes_paused.load(Ordering::Acquire) {
             let has_failed_writes = self.written_offset() < self.appended_offset()
                 || self.is_background_write_failing.load(Ordering::Acquire);
@@ -113,14 +115,15 @@ impl MessageStore {
             return;
         }
 
-        // If writes were paused for another reason that is now gone, a full disk becomes the new
-        // reason. That matters because only `DiskFull` lets the broker use the reserved disk space,
-        // which it needs in order to free space.
         if is_full {
+            // Pause writes. If they were paused for another reason that is now gone, the full disk
+            // becomes the new reason. That matters because only `DiskFull` lets the broker use the
+            // reserved disk space, which it needs in order to free space.
             let text = format!("{percent:.1} % of the disk is used, the limit is {limit} %");
             tracing::error!(text, "writes are refused");
             self.pause_writes(NotWritableReason::DiskFull(text));
         } else {
+            // The cause of the pause is gone, so resume writes.
             match *self.pause_reason.lock() {
                 NotWritableReason::OutOfDescriptors => {
                     tracing::info!("files can be opened again, writes are accepted");
@@ -268,39 +271,56 @@ impl MessageStore {
                 );
             }
 
-            // The log may have been reset to a new start meanwhile. So check under the lock that
-            // the segment is still the oldest.
-            let _resetting = self.commit_log_reset_lock.lock();
-            if self.log.min_offset() != segment_start {
+            let was_deleted =
+                self.delete_oldest_segment(segment_start, deletion_reason, percent)?;
+            if !was_deleted {
                 break;
             }
-            let may_delete = self.prepare_raft_log_for_deletion()?;
-            if !may_delete {
-                break;
-            }
-
-            // `remove_first` returns false for the only segment of the log, which is never deleted.
-            // Even if the call fails, the segment has left the log. So set `is_expiry_pending`
-            // before returning the error.
-            let removal = self.log.remove_first();
-            if matches!(removal, Ok(false)) {
-                break;
-            }
-            self.is_expiry_pending.store(true, Ordering::Release);
-            removal?;
-
-            let reason_text = match deletion_reason {
-                SegmentDeletionReason::Expired => "it has expired",
-                SegmentDeletionReason::Forced => "the disk is nearly full",
-            };
-            tracing::info!(
-                segment = segment_start,
-                percent,
-                "a commit log file was deleted, because {reason_text}"
-            );
             deleted_count += 1;
         }
         Ok(())
+    }
+
+    /// Deletes the oldest segment, provided that it still starts at `segment_start`. Returns false
+    /// if the segment must stay. `deletion_reason` and `percent`, the disk usage, are only logged.
+    fn delete_oldest_segment(
+        &self,
+        segment_start: u64,
+        deletion_reason: SegmentDeletionReason,
+        percent: f64,
+    ) -> Result<bool, StoreError> {
+        // The log may have been reset to a new start since the caller chose the segment. The lock
+        // prevents a reset from now on.
+        let _resetting = self.commit_log_reset_lock.lock();
+        if self.log.min_offset() != segment_start {
+            return Ok(false);
+        }
+        let may_delete = self.prepare_raft_log_for_deletion()?;
+        if !may_delete {
+            return Ok(false);
+        }
+
+        // `remove_first` returns false for the only segment of the log, which is never deleted.
+        let removal = self.log.remove_first();
+        if matches!(removal, Ok(false)) {
+            return Ok(false);
+        }
+
+        // The queues and the index still point into the segment. Record that before returning an
+        // error, because the segment has left the log even if its file could not be deleted.
+        self.is_expiry_pending.store(true, Ordering::Release);
+        removal?;
+
+        let reason_text = match deletion_reason {
+            SegmentDeletionReason::Expired => "it has expired",
+            SegmentDeletionReason::Forced => "the disk is nearly full",
+        };
+        tracing::info!(
+            segment = segment_start,
+            percent,
+            "a commit log file was deleted, because {reason_text}"
+        );
+        Ok(true)
     }
 
     /// Prepares the deletion of the oldest segment, and returns whether it may be deleted.

@@ -35,13 +35,18 @@ impl MessageStore {
         saved_start.unwrap_or(log_start)..end
     }
 
-    /// Verifies about `max_bytes` at the start of `remaining`, the rest of a pass, and removes them
-    /// from that range. Corrupted ranges are listed for repair. Blocks.
+    /// Performs one step of a *pass*, in which the scrubber verifies the whole log. Blocks.
+    ///
+    /// `remaining` is the part of the log that the pass has not verified yet. The step verifies
+    /// about `max_bytes` at its start, within one segment, and advances `remaining.start` past
+    /// these bytes. Corrupted ranges are listed for repair.
     ///
     /// # Errors
     ///
     /// If the log cannot be read. The pass then continues at the next file.
     pub fn scrub(&self, remaining: &mut Range<u64>, max_bytes: u64) -> Result<(), StoreError> {
+        // The log may have shrunk at either end since the last step. The pass is complete if
+        // nothing is left of `remaining`.
         let log_end = self.verifiable_end();
         remaining.start = remaining.start.max(self.log.min_offset());
         remaining.end = remaining.end.min(log_end);
@@ -54,6 +59,8 @@ impl MessageStore {
             }
         };
 
+        // Read with direct I/O, so that the disk is checked instead of the page cache. Where that
+        // is not possible, fall back to an ordinary read.
         let direct_file = self.disk.open(&segment.path, &direct_read_options()).ok();
         let read_at: ReadAt<'_> = &|position, buffer| {
             if !segment.is_missing
@@ -70,18 +77,21 @@ impl MessageStore {
         };
         let mut verifier = LogVerifier::new(read_at, self.log.segment_size(), log_end);
 
+        // Verify the bytes of this step. After a read error, skip the rest of the segment.
         let step_end = (start + max_bytes).min(remaining.end).min(segment.end());
-        let result = self.scrub_range(&mut verifier, start..step_end);
-        remaining.start = *result.as_ref().unwrap_or(&segment.end());
+        let verified_end = self.scrub_range(&mut verifier, start..step_end);
+        remaining.start = *verified_end.as_ref().unwrap_or(&segment.end());
 
-        let verified_bytes = result.as_ref().map_or(0, |end| end - start);
+        let verified_bytes = verified_end.as_ref().map_or(0, |end| end - start);
         self.log
             .corrupted_ranges
             .count(|totals| totals.scrubbed_bytes += verified_bytes);
+
+        // Save the progress only at the end of a segment or of the pass.
         if remaining.start >= segment.end().min(remaining.end) {
             self.save_scrub_cursor(remaining);
         }
-        result
+        verified_end
             .map(drop)
             .map_err(|e| StoreError::io("read", &segment.path, e))
     }
@@ -114,7 +124,12 @@ impl MessageStore {
         }
     }
 
-    /// Saves where a pass continues after a restart. If that fails, a part is only verified twice.
+    /// Saves the start of `remaining`, the unverified rest of the current pass, so that the pass
+    /// continues there after a restart. If the pass is complete, removes the saved position
+    /// instead.
+    ///
+    /// Errors are ignored. Without an up-to-date position, the next process only repeats some of
+    /// the verification.
     fn save_scrub_cursor(&self, remaining: &Range<u64>) {
         let path = self.config.root.join(CURSOR_FILE);
         let _ = if remaining.is_empty() {

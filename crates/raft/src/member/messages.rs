@@ -28,6 +28,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         message: &mut RaftPeerMessage,
         frames: &[u8],
     ) -> bool {
+        // The message must come from a peer, be addressed to this member, and describe exactly the
+        // frames that came with it.
         if message.to != self.id
             || message.from == self.id
             || message.frames_len() != frames.len() as u64
@@ -86,6 +88,7 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 false
             }
             RaftPeerMessageType::Vote | RaftPeerMessageType::PreVote => {
+                // A candidate cannot have entries of a term after the one in which it campaigns.
                 message.commit_term <= message.term && message.log_term <= message.term
             }
             _ => true,
@@ -220,6 +223,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
         message.reject_hint = raft_message.reject_hint;
         message.context = raft_message.context.to_vec();
 
+        // Some kinds need extra work. An arm that returns early has either sent the message in its
+        // own way, or dropped it.
         match kind {
             RaftPeerMessageType::Append => {
                 return self.send_entries(message, &raft_message.entries);
@@ -258,9 +263,11 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
                 return;
             }
             RaftPeerMessageType::VoteResponse if !raft_message.reject => {
+                // Remember the term and the candidate of the vote that this member grants.
                 self.granted_vote = Some((raft_message.term, raft_message.to))
             }
             RaftPeerMessageType::Heartbeat => {
+                // The leader acts only on a heartbeat response that it is waiting for.
                 self.peers_owing_heartbeat_response.insert(raft_message.to);
             }
             RaftPeerMessageType::HeartbeatResponse

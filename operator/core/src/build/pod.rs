@@ -386,12 +386,14 @@ fn default_affinity(pod: &PodTemplateParams<'_>) -> Option<Affinity> {
         pod_affinity_term: node_term(None),
     };
 
-    // A broker avoids the nodes of its own group most strongly, and then the nodes of all other
-    // brokers. A name server avoids the nodes of all other name servers.
-    //
-    // With `Required`, a hard rule at the end of this function separates the brokers of a group,
-    // and separates the name servers. The corresponding preferences are then left out.
+    // With `Required`, a hard rule separates the brokers of a group, and separates the name
+    // servers.
     let is_required = pod.overrides.anti_affinity == AntiAffinity::Required;
+    let required = is_required.then(|| vec![node_term(pod.group)]);
+
+    // A broker avoids the nodes of its own group most strongly, and then the nodes of all other
+    // brokers. A name server avoids the nodes of all other name servers. A preference is left out
+    // if the hard rule already covers it.
     let is_broker = pod.group.is_some();
     let mut preferred = Vec::new();
     if is_broker {
@@ -412,8 +414,7 @@ fn default_affinity(pod: &PodTemplateParams<'_>) -> Option<Affinity> {
     Some(Affinity {
         pod_anti_affinity: Some(PodAntiAffinity {
             preferred_during_scheduling_ignored_during_execution: non_empty_list(preferred),
-            required_during_scheduling_ignored_during_execution: is_required
-                .then(|| vec![node_term(pod.group)]),
+            required_during_scheduling_ignored_during_execution: required,
         }),
         ..Affinity::default()
     })

@@ -460,13 +460,13 @@ fn finish_leaving(
 
     // Wait if no master is known and the first broker does not respond, because the first broker
     // may still be the master.
-    let is_master = group.master.as_ref() == Some(&first_broker.pod);
     let has_responded = runs_failover(&first_broker.pod).is_some();
-    if !is_master && group.master.is_none() && !has_responded {
+    if group.master.is_none() && !has_responded {
         return Err(format!("{} does not answer", first_broker.pod));
     }
 
     // If the first broker has lost the master role, turn failover on again.
+    let is_master = group.master.as_ref() == Some(&first_broker.pod);
     if !is_master {
         return Ok(FailoverStage::On(DataDurability::Required));
     }

@@ -11,7 +11,7 @@ use super::gate::may_accept_messages;
 use super::{desired_pods, pools, update};
 use crate::build::{DYNAMIC_MARK, build};
 use crate::names;
-use crate::record::StatefulSetRecord;
+use crate::record::{AppliedPodSettings, StatefulSetRecord};
 use crate::validate::ValidatedClusterSpec;
 
 /// The effects of a spec change on pods and topics. Changes of other objects are not included.
@@ -50,6 +50,7 @@ pub fn forecast(
         return forecast;
     }
 
+    // Both maps lead from a pod's name to the name of its StatefulSet.
     let mut pods_to_remove = stateful_sets_by_pod(old);
     let new_pods = stateful_sets_by_pod(new);
 
@@ -95,24 +96,21 @@ pub fn forecast(
             restart_reasons.push("another storage class".to_owned());
         }
 
-        // A newer operator version may build other pod settings from the same spec. The operator
-        // holds that update back (`pending_update`) until it is this cluster's turn. But it applies
-        // the update at once if the user's change restarts the pods anyway. That is the case if two
-        // conditions hold: the new spec is not the one from which the live pods were built, and the
-        // old and the new spec yield different pod settings.
+        // The change may also trigger an update that the operator has held back.
         if let Some(live_record) = live_records.get(&stateful_set)
-            && live_record.pending_update.is_some()
             && let Some(new_settings) = new_settings
+            && triggers_pending_update(
+                live_record,
+                old,
+                old_settings,
+                &effective_spec,
+                new_settings,
+            )
         {
-            let differs_from_live_spec = live_record.applied.spec_hash != new_settings.spec_hash;
-            let old_fingerprint = old_settings.map(|settings| update::fingerprint(old, settings));
-            let new_fingerprint = update::fingerprint(&effective_spec, new_settings);
-            let changes_pod_settings = old_fingerprint != Some(new_fingerprint);
-            if differs_from_live_spec && changes_pod_settings {
-                restart_reasons.push("the pending update of the operator".to_owned());
-            }
+            restart_reasons.push("the pending update of the operator".to_owned());
         }
 
+        // A pod that does not restart gets its changed dynamic keys while it runs.
         if !restart_reasons.is_empty() {
             forecast.restarts.insert(pod, restart_reasons);
         } else if !changed.dynamic.is_empty() {
@@ -125,6 +123,30 @@ pub fn forecast(
         forecast_key_moves(old, &effective_spec, ordered_topics, &mut forecast);
     }
     forecast
+}
+
+/// Whether changing the spec from `old` to `new` makes the operator apply the pending update of the
+/// StatefulSet with `live_record`. `old_settings` and `new_settings` are the pod settings that the
+/// two specs yield for that StatefulSet.
+///
+/// A newer operator version may build other pod settings from the same spec. The operator holds
+/// that update back until it is this cluster's turn, unless a spec change restarts the pods anyway.
+fn triggers_pending_update(
+    live_record: &StatefulSetRecord,
+    old: &ValidatedClusterSpec,
+    old_settings: Option<&AppliedPodSettings>,
+    new: &ValidatedClusterSpec,
+    new_settings: &AppliedPodSettings,
+) -> bool {
+    if live_record.pending_update.is_none() {
+        return false;
+    }
+
+    let differs_from_live_spec = live_record.applied.spec_hash != new_settings.spec_hash;
+    let old_fingerprint = old_settings.map(|settings| update::fingerprint(old, settings));
+    let new_fingerprint = update::fingerprint(new, new_settings);
+    let changes_pod_settings = old_fingerprint != Some(new_fingerprint);
+    differs_from_live_spec && changes_pod_settings
 }
 
 /// Returns the name of the StatefulSet of each pod that a cluster should have.

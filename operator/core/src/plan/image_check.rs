@@ -80,11 +80,13 @@ pub(super) fn decide(
         return plan;
     }
 
-    // Find the StatefulSets whose new images need a check, and note their old settings in
-    // `plan.held`. `objects` is what the operator would apply without the checks, and
-    // `objects.records` has the pod settings of each StatefulSet.
-    let mut check_pods = Vec::new();
+    // `objects` is what the operator would apply without the checks. `objects.records` has the pod
+    // settings of each StatefulSet.
     let (mut objects, _) = build_effective(cluster, observed);
+
+    // Find the StatefulSets whose new images need a check. Collect their check pods, and hold them
+    // back on their old settings.
+    let mut check_pods = Vec::new();
     for stateful_set in objects.stateful_sets {
         let set_name = stateful_set.name_any();
         let Some(new_settings) = objects

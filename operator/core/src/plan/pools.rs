@@ -137,14 +137,14 @@ fn choose_pool(
         previous_pool.filter(|pool| pool.storage_class_name != wanted_class && !volumes.is_mixed());
 
     // New volumes must be as large as the volumes that they replace: a replica on a smaller volume
-    // would delete unread messages, and still count as in sync. If the spec asks for less, the move
-    // is refused below. A group without a fallback pool still gets the wanted pool after that
-    // refusal, so raise the size in the wanted pool to the old size.
+    // would delete unread messages, and still count as in sync.
     let desired_size = cluster.broker.storage_of(group).size;
     let larger_old_size = volumes
         .largest_replaced_size()
         .filter(|size| size_bytes(size) > size_bytes(&desired_size));
     if let Some(size) = larger_old_size {
+        // The move is refused below, but a group without a fallback pool gets the wanted pool
+        // regardless. So raise the size in the wanted pool to the old size.
         Arc::make_mut(&mut wanted_pool).size = Some(size.clone());
     }
 
@@ -168,7 +168,8 @@ fn choose_pool(
         return fallback_pool.map_or(wanted_pool, |pool| Arc::new(pool.into_owned()));
     }
 
-    // A move also waits until no other group is moving, and this group elects its master.
+    // The move is allowed, but it must wait while another group is moving, or while this group does
+    // not elect its master. Only a group with a fallback pool can wait.
     let can_move_now = is_this_groups_turn && has_running_elections(cluster, observed, group);
     let must_wait = volumes.has_to_move() && !can_move_now;
     if must_wait && let Some(fallback_pool) = fallback_pool {

@@ -320,21 +320,9 @@ pub(super) fn apply(
         };
         let is_group_removed = group.is_some() && group == removed_group;
         let removes_pods = !cluster.hibernated && shrinks(observed, set);
+        set_retention_policy(set, storage.when_scaled, is_group_removed, removes_pods);
 
-        // The StatefulSet normally keeps the retention policy with which it was built. The policy
-        // follows `storage.whenScaled` only while the operator itself removes the group or a pod.
-        // Otherwise a manual `kubectl scale` could delete volumes.
-        let spec = set.spec.get_or_insert_default();
-        let policy = spec
-            .persistent_volume_claim_retention_policy
-            .get_or_insert_default();
-        if is_group_removed {
-            policy.when_deleted = Some(retention(storage.when_scaled));
-        }
-        if removes_pods {
-            policy.when_scaled = Some(retention(storage.when_scaled));
-        }
-
+        // Note the volumes of a broker group in the record of its StatefulSet.
         if let Some(group) = group
             && let Some(record) = objects.records.get_mut(&name)
         {
@@ -370,13 +358,9 @@ pub(super) fn apply(
                 None
             };
 
-            // A pod is *surplus* if its ordinal is beyond the desired replicas. Under the policy
-            // `Delete`, the claim of a surplus pod is deleted with that pod. If the pod is already
-            // gone, its claim is deleted only if the claim still names the pod as an owner.
-            let is_surplus_pod = names::ordinal_of(pod).is_some_and(|ordinal| ordinal >= replicas);
+            // Under the policy `Delete`, a claim goes away with a pod that is scaled away.
             let is_deleted_with_pod = storage.when_scaled == VolumeRetentionPolicy::Delete
-                && is_surplus_pod
-                && (observed.pod(pod).is_some() || claim.is_owned_by("Pod"));
+                && is_tied_to_surplus_pod(observed, pod, claim, replicas);
             let is_scaled_in = is_group_removed || is_deleted_with_pod;
 
             let owners = claim.desired_owners(cluster, observed, set, is_scaled_in);
@@ -384,6 +368,41 @@ pub(super) fn apply(
         }
     }
     updates
+}
+
+/// Makes the retention policy of `set` follow the spec's `when_scaled` while the operator itself
+/// removes the whole group or some of its pods.
+///
+/// At all other times, `set` keeps the policy with which it was built. Otherwise a manual
+/// `kubectl scale` could delete volumes.
+fn set_retention_policy(
+    set: &mut StatefulSet,
+    when_scaled: VolumeRetentionPolicy,
+    removes_group: bool,
+    removes_pods: bool,
+) {
+    let spec = set.spec.get_or_insert_default();
+    let policy = spec
+        .persistent_volume_claim_retention_policy
+        .get_or_insert_default();
+    if removes_group {
+        policy.when_deleted = Some(retention(when_scaled));
+    }
+    if removes_pods {
+        policy.when_scaled = Some(retention(when_scaled));
+    }
+}
+
+/// Whether `claim` is still tied to a *surplus* `pod`, whose ordinal is beyond the desired
+/// `replicas`. The tie lasts while the pod exists, or while the claim names the pod as an owner.
+fn is_tied_to_surplus_pod(
+    observed: &ObservedCluster,
+    pod: &str,
+    claim: &ObservedClaim,
+    replicas: i32,
+) -> bool {
+    let is_surplus = names::ordinal_of(pod).is_some_and(|ordinal| ordinal >= replicas);
+    is_surplus && (observed.pod(pod).is_some() || claim.is_owned_by("Pod"))
 }
 
 /// Updates two facts in the record of a broker group: whether the group still awaits its first

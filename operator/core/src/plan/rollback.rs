@@ -451,24 +451,24 @@ impl RolloutGuard {
     fn end_superseded_rollbacks(&mut self, observed: &ObservedCluster) {
         let components = self.record.components.iter_mut().zip(COMPONENTS);
         for ((record, component), desired) in components.zip(&self.desired) {
-            // A new operator version updates its clusters one after another, so its images
-            // supersede a rollback only when this cluster's turn has come (`may_apply_update`).
-            // There is no need to wait for that turn if the desired settings equal the last good
-            // settings, because the pods already run with them.
-            let desires_last_good = || {
-                record
-                    .last_good
-                    .as_ref()
-                    .is_some_and(|good| good.is_same_as(desired))
+            let Some(rollback) = &record.rollback else {
+                continue;
             };
-            let may_update = observed.may_apply_update || desires_last_good();
-            let is_superseded = record.rollback.as_ref().is_some_and(|rollback| {
-                // `scope` is a fingerprint of the spec. If the images have changed but the spec has
-                // not, the images come from a new operator version.
-                let has_new_spec = rollback.scope != self.scope;
-                let has_new_images = rollback.images != self.images;
-                has_new_spec || (has_new_images && may_update)
-            });
+
+            // `scope` is a fingerprint of the spec. If the images have changed but the spec has
+            // not, the images come from a new operator version.
+            let has_new_spec = rollback.scope != self.scope;
+            let has_new_images = rollback.images != self.images;
+
+            // Such images must wait for this cluster's turn to update (`may_apply_update`), unless
+            // the desired settings are the last good settings, with which the pods already run.
+            let desires_last_good = record
+                .last_good
+                .as_ref()
+                .is_some_and(|good| good.is_same_as(desired));
+            let may_update = observed.may_apply_update || desires_last_good;
+
+            let is_superseded = has_new_spec || (has_new_images && may_update);
             if !is_superseded {
                 continue;
             }
@@ -613,12 +613,11 @@ impl RolloutGuard {
                 component,
             };
 
-            // `applied_settings` returns `None` until the planned settings have been applied to
-            // Kubernetes. Before that, the state of the pods says nothing about these settings.
+            // Judge the pods only once Kubernetes has the planned settings. Before that, the state
+            // of the pods says nothing about these settings.
             if let Some(applied) = state.applied_settings(objects) {
-                // The record of passed send checks matters only during a rolling restart. The
-                // restart is over once the brokers have *settled*: they have the current settings,
-                // and the cluster works.
+                // The passed send checks matter only during a rolling restart, which is over once
+                // the brokers have the current settings and the cluster works (`is_settled`).
                 if component == ClusterComponent::Broker && state.is_settled() {
                     self.record.passed.clear();
                 }
@@ -647,6 +646,7 @@ impl RolloutGuard {
                 record.suspect = None;
             }
 
+            // Report the rollback that is in effect, whether it is new or not.
             if let Some(rollback) = &record.rollback {
                 refusals.push(RejectedSpecChange {
                     reason: RefusalReason::RolledBack,
@@ -735,36 +735,35 @@ fn plan_start_check(
     good: &RevertibleSettings,
     desired: &RevertibleSettings,
 ) -> Option<Pod> {
-    let settings_in_group = |group, good_pool: &PoolPodSettings, desired_pool: &PoolPodSettings| {
-        let stateful_set_name = names::broker_group(&cluster.name, group);
-        (
-            stateful_set_name,
-            good.in_pool(good_pool),
-            desired.in_pool(desired_pool),
-        )
+    // Choose the broker group on which to model the pod, with its good and desired pool settings.
+    let model_group = if let Some((group, [good_pool, desired_pool])) = good.changed_group(desired)
+    {
+        Some((group, good_pool, desired_pool))
+    } else if let Some(pool) = desired.pools.first()
+        && let Some(&first_group) = pool.groups.first()
+    {
+        Some((first_group, &pool.settings, &pool.settings))
+    } else {
+        None
     };
 
-    let (stateful_set_name, good_settings, desired_settings) =
-        if let Some((group, [good_pool, desired_pool])) = good.changed_group(desired) {
-            settings_in_group(group, good_pool, desired_pool)
-        } else if let Some(pool) = desired.pools.first()
-            && let Some(&first_group) = pool.groups.first()
-        {
-            settings_in_group(first_group, &pool.settings, &pool.settings)
-        } else {
-            // Settings without any pool are those of the name servers.
-            (
-                names::name_server(&cluster.name),
-                good.clone(),
-                desired.clone(),
-            )
-        };
+    let (stateful_set_name, good_settings, desired_settings) = match model_group {
+        Some((group, good_pool, desired_pool)) => (
+            names::broker_group(&cluster.name, group),
+            good.in_pool(good_pool),
+            desired.in_pool(desired_pool),
+        ),
+        // Settings without any pool are those of the name servers.
+        None => (
+            names::name_server(&cluster.name),
+            good.clone(),
+            desired.clone(),
+        ),
+    };
 
-    let template = build(cluster)
-        .records
-        .remove(&stateful_set_name)?
-        .applied
-        .template;
+    // Derive the test pod from the pod template that the operator builds for that StatefulSet.
+    let record = build(cluster).records.remove(&stateful_set_name)?;
+    let template = record.applied.template;
     Some(build_start_check_pod(
         cluster,
         &template,
@@ -812,10 +811,12 @@ impl ComponentRolloutRecord {
             return None;
         }
 
-        // Record whether a server is already running with an image other than the last good one.
-        // Such a server may have written to its store, which rules out a rollback of the image.
+        // If no version has ever worked, there is nothing to roll back to.
         let pods = state.pods();
         let good_version = self.last_good_version.as_ref()?;
+
+        // Record whether a server is already running with an image other than the last good one.
+        // Such a server may have written to its store, which rules out a rollback of the image.
         let has_other_image = good_version.image.as_deref() != applied.image();
         if has_other_image && state.has_responding_updated_pod(&pods) {
             self.has_run_other_image = true;
@@ -852,15 +853,28 @@ impl ComponentRolloutRecord {
             _ => now,
         };
         if failure.grace_seconds > 0 {
-            self.suspect = Some((failure.name, failing_since));
+            self.suspect = Some((failure.name.clone(), failing_since));
         }
         if now - failing_since < failure.grace_seconds {
             return None;
         }
 
-        // The pod has not recovered in time. If the change cannot be undone, only report the
-        // failure.
-        if let Some(setting) = good.irreversible_change(&current, self.has_run_other_image) {
+        self.roll_back_or_refuse(failure, &current, scope, images)
+    }
+
+    /// Starts a rollback from the `current` settings, with which a pod has failed and has not
+    /// recovered in time. If the change cannot be undone, returns a refusal instead.
+    ///
+    /// `scope` and `images` are the fingerprints of the current spec and images.
+    fn roll_back_or_refuse(
+        &mut self,
+        failure: PodFailure<'_>,
+        current: &RevertibleSettings,
+        scope: &str,
+        images: &str,
+    ) -> Option<RejectedSpecChange> {
+        let good = self.last_good.as_ref()?;
+        if let Some(setting) = good.irreversible_change(current, self.has_run_other_image) {
             return Some(RejectedSpecChange {
                 reason: RefusalReason::RollbackRefused,
                 message: format!(
@@ -870,12 +884,11 @@ impl ComponentRolloutRecord {
             });
         }
 
-        // Start the rollback. The rollback records whether the failure has an *external cause*, a
-        // cause outside the server, because the spec is tried again once such a cause is gone. A
-        // pull failure counts as external if the pull secrets have changed, because the new Secret
-        // may not exist yet.
-        let may_lack_pull_secret =
-            is_pull_failure && good.pod.image_pull_secrets != current.pod.image_pull_secrets;
+        // The rollback records whether the cause of the failure is outside the server, because the
+        // spec is tried again once such a cause is gone. A pull failure counts as external if the
+        // pull secrets have changed, because the new Secret may not exist yet.
+        let may_lack_pull_secret = failure.is_pull_failure()
+            && good.pod.image_pull_secrets != current.pod.image_pull_secrets;
         self.suspect = None;
         self.rollback = Some(Rollback {
             scope: scope.to_owned(),

@@ -853,6 +853,7 @@ impl ScalingPlanner<'_> {
     ///    that.
     /// 3. The group is *drained*: consumers read its remaining messages.
     fn close_and_drain(&mut self, group: i32, is_closed: bool, progress: &mut ScaleInProgress) {
+        // Every step needs the masters of the leaving group and of all staying groups.
         let (leaving_master_pod, inventory) = match self.master_of(group) {
             Ok(master) => master,
             Err(why) => return self.report_missing_master(group, why, progress),
@@ -862,6 +863,7 @@ impl ScalingPlanner<'_> {
             Err(why) => return self.report_missing_master(group, why, progress),
         };
 
+        // `copies` is the metadata that the staying groups still lack.
         let copies = metadata_to_migrate(self.cluster, &leaving_master_pod, &inventory, &staying);
 
         // A *blocker* is a reason why a step is unsafe now. `close_blocker` forbids closing the

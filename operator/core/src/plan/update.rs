@@ -56,10 +56,12 @@ pub(super) fn build_effective(
     observed: &ObservedCluster,
 ) -> (DesiredKubeObjects, Option<PendingUpgrade>) {
     let mut objects = build(cluster);
-    if observed.may_apply_update {
+    let is_this_clusters_turn = observed.may_apply_update;
+    if is_this_clusters_turn {
         return (objects, None);
     }
 
+    // The ConfigMap of each StatefulSet has the same index as the StatefulSet.
     let mut held_back_update = None;
     let sets = objects.stateful_sets.iter_mut();
     for (set, config_map) in sets.zip(&mut objects.config_maps) {
@@ -87,14 +89,14 @@ pub(super) fn build_effective(
             continue;
         }
 
-        // If a spec change restarts the pods anyway, apply the update together with that change. A
-        // spec change restarts the pods only if it alters the built pod settings, which adding
-        // slaves, for example, does not. The settings are altered if their fingerprint differs from
-        // the one that an earlier plan has stored in `kept_record.pending_update`.
+        // If a spec change restarts the pods anyway, apply the update together with that change.
+        //
+        // Not every spec change restarts pods: adding slaves, for example, leaves the built
+        // settings as they were. `pending_update` is their fingerprint from an earlier plan.
         let built_fingerprint = Some(fingerprint(cluster, built_settings));
         let has_spec_changed = !built_settings.has_same_spec(kept_settings);
-        let has_fingerprint_changed = kept_record.pending_update != built_fingerprint;
-        let restarts_anyway = has_spec_changed && has_fingerprint_changed;
+        let have_built_settings_changed = kept_record.pending_update != built_fingerprint;
+        let restarts_anyway = has_spec_changed && have_built_settings_changed;
         if restarts_anyway {
             continue;
         }

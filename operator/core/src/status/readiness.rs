@@ -125,6 +125,7 @@ impl ReadinessInput<'_> {
             ));
         }
 
+        // A paused cluster is stalled only if the pause keeps the operator from doing something.
         if self.plan.cluster.paused {
             let message = "the cluster does not match its spec, and the operator changes nothing until spec.paused is false";
             return self
@@ -137,6 +138,7 @@ impl ReadinessInput<'_> {
             return Some(stalled(scale_in::BLOCKED, message));
         }
 
+        // The spec is applied, but it makes every master reject sends.
         let message = "no master takes messages: all are fenced (spec.broker.fenced) or read-only (brokerPermission)";
         self.applied_spec_blocks_all_sends()
             .then(|| stalled(NO_WRITABLE_BROKER, message))

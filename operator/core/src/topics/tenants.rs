@@ -143,13 +143,15 @@ impl<'a> Tenants<'a> {
         let mut rejected = self.extract_forbidden_names(kind, objects);
         rejected.extend(self.extract_new_compacted_topics(objects, claims));
 
-        // Claim the remaining names, as far as the quotas allow.
+        // Remember which names are already claimed, to recognize the new claims afterwards.
         let claimed_before: BTreeSet<String> = objects
             .iter()
             .map(|object| &object.name)
             .filter(|name| claims.contains_key(*name))
             .cloned()
             .collect();
+
+        // Claim the remaining names, as far as the quotas allow.
         let quota_errors = self.claim_within_quotas(kind, objects, claims);
 
         // Restrict each object to what its tenant is allowed.
@@ -261,36 +263,16 @@ impl<'a> Tenants<'a> {
         // room.
         let mut quota_errors = BTreeMap::new();
         for owner in owners {
-            let quota = &self.0[&*owner.namespace].quota;
+            let tenant = self.0[&*owner.namespace];
             let claimed_queues = claims.get(&owner.name).map(|claim| claim.queues);
-            let (max_names, required_queues) = match kind {
-                MetadataResourceKind::Topic => {
-                    // The brokers may still have the queues that were claimed earlier, so keep the
-                    // claim even if the object now requests fewer queues. Only `count_queues`
-                    // lowers a claim.
-                    let requested_or_claimed = owner.patch.queues().max(claimed_queues);
-                    (
-                        quota.topics,
-                        requested_or_claimed.unwrap_or(NEW_TOPIC_QUEUES),
-                    )
-                }
-                MetadataResourceKind::ConsumerGroup => (quota.consumer_groups, 0),
-                MetadataResourceKind::User => (quota.users, 0),
-            };
+            let required_queues = queues_to_claim(kind, owner, claimed_queues);
+            let is_new_name = claimed_queues.is_none();
+            let added_queues = required_queues - claimed_queues.unwrap_or(0);
 
             let usage = usage_by_namespace
                 .entry(owner.namespace.clone())
                 .or_default();
-            let is_new_name = claimed_queues.is_none();
-            let added_queues = required_queues - claimed_queues.unwrap_or(0);
-            let exceeded_limit = if is_new_name && usage.names >= max_names {
-                Some(format!("{max_names} {}s", kind.noun()))
-            } else if added_queues > 0 && added_queues > quota.queues - usage.queues {
-                Some(format!("{} queues", quota.queues))
-            } else {
-                None
-            };
-            if let Some(limit) = exceeded_limit {
+            if let Some(limit) = exceeded_limit(kind, tenant, usage, is_new_name, added_queues) {
                 let message =
                     format!("spec.tenants of the RocketCluster lets this namespace have {limit}");
                 quota_errors.insert(owner.name.clone(), message);
@@ -331,6 +313,48 @@ fn quota_usage_by_namespace(claims: &TenantClaims) -> BTreeMap<String, QuotaUsag
         usage.queues = usage.queues.saturating_add(claim.queues);
     }
     usage_by_namespace
+}
+
+/// Returns the number of queues that the claim for `object` must cover. `claimed_queues` is the
+/// number in the existing claim, if there is one.
+fn queues_to_claim(
+    kind: MetadataResourceKind,
+    object: &DesiredMetadata,
+    claimed_queues: Option<i32>,
+) -> i32 {
+    if kind != MetadataResourceKind::Topic {
+        return 0;
+    }
+
+    // The brokers may still have the queues that were claimed earlier, so keep the claim even if
+    // the object now requests fewer queues. Only `count_queues` lowers a claim.
+    let requested_or_claimed = object.patch.queues().max(claimed_queues);
+    requested_or_claimed.unwrap_or(NEW_TOPIC_QUEUES)
+}
+
+/// Returns the limit of the tenant's quota that a new or larger claim would exceed, such as
+/// "10 topics". Returns `None` if the quota has room. `usage` does not include the addition yet.
+fn exceeded_limit(
+    kind: MetadataResourceKind,
+    tenant: &TenantSpec,
+    usage: &QuotaUsage,
+    is_new_name: bool,
+    added_queues: i32,
+) -> Option<String> {
+    let quota = &tenant.quota;
+    let max_names = match kind {
+        MetadataResourceKind::Topic => quota.topics,
+        MetadataResourceKind::ConsumerGroup => quota.consumer_groups,
+        MetadataResourceKind::User => quota.users,
+    };
+
+    if is_new_name && usage.names >= max_names {
+        Some(format!("{max_names} {}s", kind.noun()))
+    } else if added_queues > 0 && added_queues > quota.queues - usage.queues {
+        Some(format!("{} queues", quota.queues))
+    } else {
+        None
+    }
 }
 
 /// Sets the queue count in each topic's claim to the number of queues that the topic has in the

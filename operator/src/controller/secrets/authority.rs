@@ -68,6 +68,7 @@ impl SecretReconciler<'_> {
         let now_seconds = now().0.as_second();
         let to_error = |error: rcgen::Error| unusable(server_secret_name, &error);
 
+        // Read the CA, or create it.
         let ca_secret_name = names::ca_secret(cluster);
         let generate_ca =
             || authority::generate(cluster, self.ca_renewal(), now_seconds).map_err(to_error);
@@ -76,9 +77,6 @@ impl SecretReconciler<'_> {
             .await?
         else {
             return Ok(None);
-        };
-        let issue_certificate_from = |ca: &SecretData| {
-            security::issue_certificate(self.validated, ca, now_seconds).map_err(to_error)
         };
 
         // During a renewal, the old CA normally signs until all servers trust the new CA. But the
@@ -99,8 +97,10 @@ impl SecretReconciler<'_> {
 
         // Create the servers' Secret if it is missing. An existing Secret is updated only if the
         // operator has created it and the cluster is not paused.
+        let issue_certificate =
+            || security::issue_certificate(self.validated, &ca, now_seconds).map_err(to_error);
         let Some(current_secret) = self
-            .read_or_create(server_secret_name, TLS, || issue_certificate_from(&ca))
+            .read_or_create(server_secret_name, TLS, issue_certificate)
             .await?
         else {
             return Ok(None);
@@ -118,22 +118,41 @@ impl SecretReconciler<'_> {
             ca = renewing_ca;
         }
 
-        // Issue a new certificate if the current certificate expires soon, is from another CA, or
-        // lacks the host name of a listener. In any case, update the list of trusted CAs.
-        let mut desired_secret = current_secret.clone();
-        let can_keep_certificate = is_certificate_current(&ca, &current_secret, now_seconds)
-            && security::covers_listeners(self.validated, &current_secret);
-        if authority::can_sign(&ca) && !can_keep_certificate {
-            desired_secret.extend(issue_certificate_from(&ca)?);
-        }
-        desired_secret.insert(CA_CERTIFICATE.to_owned(), authority::trust_bundle(&ca));
+        let updated_secret = self
+            .update_server_secret(server_secret_name, &current_secret, &ca, now_seconds)
+            .await?;
+        Ok(Some(updated_secret))
+    }
 
-        if desired_secret != current_secret {
-            self.write_if_ours(server_secret_name, &desired_secret)
-                .await?;
+    /// Brings the servers' Secret `name`, which holds `current_secret`, up to date with `ca`.
+    /// Returns the Secret's new content.
+    async fn update_server_secret(
+        &self,
+        name: &str,
+        current_secret: &SecretData,
+        ca: &SecretData,
+        now_seconds: i64,
+    ) -> Result<SecretData, Error> {
+        let mut desired_secret = current_secret.clone();
+
+        // Issue a new certificate if the current certificate expires soon, is from another CA, or
+        // lacks the host name of a listener.
+        let can_keep_certificate = is_certificate_current(ca, current_secret, now_seconds)
+            && security::covers_listeners(self.validated, current_secret);
+        if authority::can_sign(ca) && !can_keep_certificate {
+            let certificate = security::issue_certificate(self.validated, ca, now_seconds)
+                .map_err(|error| unusable(name, &error))?;
+            desired_secret.extend(certificate);
+        }
+
+        // The list of trusted CAs is updated in any case.
+        desired_secret.insert(CA_CERTIFICATE.to_owned(), authority::trust_bundle(ca));
+
+        if desired_secret != *current_secret {
+            self.write_if_ours(name, &desired_secret).await?;
             self.has_changed_certificate.store(true, Ordering::Relaxed);
         }
-        Ok(Some(desired_secret))
+        Ok(desired_secret)
     }
 
     /// Takes the next step of a CA renewal, if that step is due and all servers are ready for it.
@@ -160,6 +179,7 @@ impl SecretReconciler<'_> {
             return Ok(());
         }
 
+        // Find the next step, and the time until it is due.
         let Some(ca) = read(&self.api, &ca_secret_name).await? else {
             return Ok(());
         };
@@ -172,10 +192,12 @@ impl SecretReconciler<'_> {
         // Leave a step that is more than `MAX_AGE` away to a later call. This function runs
         // whenever the operator reads a new snapshot of the cluster's objects, which happens at
         // least every `MAX_AGE`.
-        //
-        // Also return if the operator has not created the servers' Secret, because such a Secret is
-        // never renewed.
-        if wait_seconds > MAX_AGE.as_secs() || !self.is_ours(&tls_secret_name).await? {
+        if wait_seconds > MAX_AGE.as_secs() {
+            return Ok(());
+        }
+
+        // The servers' Secret is renewed only if the operator has created it.
+        if !self.is_ours(&tls_secret_name).await? {
             return Ok(());
         }
 
@@ -189,12 +211,30 @@ impl SecretReconciler<'_> {
             return Ok(());
         }
 
+        self.test_and_take_step(step, &ca, credentials, observed, now_seconds)
+            .await
+    }
+
+    /// Takes the renewal `step` on `ca`, provided that every server still accepts the operator's
+    /// connections afterwards. Otherwise changes nothing.
+    async fn test_and_take_step(
+        &self,
+        step: CaRenewalStep,
+        ca: &SecretData,
+        credentials: &OperatorClientCredentials,
+        observed: &ObservedCluster,
+        now_seconds: i64,
+    ) -> Result<(), Error> {
+        let namespace = &self.validated.namespace;
+        let cluster = &self.validated.name;
+        let ca_secret_name = names::ca_secret(cluster);
+
         // Test the step before storing it: issue a certificate from the renewed CA, and connect to
         // every server with that certificate. If a connection fails, assume that the server has not
         // loaded the previous step yet, and leave this step to a later call.
         let to_error = |error: rcgen::Error| unusable(&ca_secret_name, &error);
         let renewed_ca = step
-            .apply(cluster, &ca, renewal_spec, now_seconds)
+            .apply(cluster, ca, self.ca_renewal(), now_seconds)
             .map_err(to_error)?;
         let trial_certificate =
             security::issue_certificate(self.validated, &renewed_ca, now_seconds)
@@ -216,6 +256,7 @@ impl SecretReconciler<'_> {
         // Store the renewed CA, and update the servers' Secret from it.
         self.write_if_ours(&ca_secret_name, &renewed_ca).await?;
         self.publish_renewal_event(step).await;
+        let tls_secret_name = names::tls_secret(cluster);
         self.reconcile_server_certificate(&tls_secret_name)
             .await
             .map(drop)

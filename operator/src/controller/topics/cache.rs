@@ -334,6 +334,7 @@ impl MetadataCacheWriter {
             kind == self.kind && covers_namespace
         };
 
+        // Remove the cached objects that this watch covers but has not listed.
         let deleted: Vec<ObjectKey> = index
             .set_and_name_by_object
             .keys()
@@ -353,17 +354,10 @@ impl MetadataCacheWriter {
         let had_listed_before = index.has_listed_by_watch.insert(watch, true);
         let is_first_listing = had_listed_before == Some(false);
         if is_first_listing {
-            // An object may be in another namespace than its cluster. Earlier reconciles have
-            // skipped such an object, because the first listing of the object's namespace was not
-            // complete. So mark the listed objects as changed now, which makes the next reconcile
-            // examine them.
-            for (set_key, rocketmq_name) in listed
-                .iter()
-                .filter_map(|object| index.set_and_name_by_object.get(object))
-            {
-                let set = index.sets.entry(set_key.clone()).or_default();
-                set.changed_names.insert(rocketmq_name.clone());
-            }
+            // Until now, reconciles have skipped the listed objects whose cluster is in another
+            // namespace, because this listing was not complete. Make the next reconcile examine
+            // them.
+            mark_changed(index, &listed);
         }
 
         // Reconcile all sets that this watch covers. Also reconcile every other set with changes,
@@ -376,6 +370,16 @@ impl MetadataCacheWriter {
             })
             .map(|(key, _)| key.clone())
             .collect()
+    }
+}
+
+/// Marks the RocketMQ names of the cached `objects` as changed.
+fn mark_changed(index: &mut MetadataIndex, objects: &HashSet<ObjectKey>) {
+    for object in objects {
+        if let Some((set_key, rocketmq_name)) = index.set_and_name_by_object.get(object) {
+            let set = index.sets.entry(set_key.clone()).or_default();
+            set.changed_names.insert(rocketmq_name.clone());
+        }
     }
 }
 

@@ -72,22 +72,10 @@ pub(super) async fn confirmed<K: KubeMetadataResource>(
             .map(|claim| &claim.namespace)
     };
     for namespace in BTreeSet::from_iter(deletions.iter().filter_map(tenant_namespace_of)) {
-        let is_watched = context.namespaces.is_empty() // Empty means all namespaces.
-            || context.namespaces.contains(namespace);
-
-        // If the tenant's namespace is not watched or cannot be listed, its names are `Unknown`,
-        // which postpones the tenant's deletions.
-        let unseen = if is_watched {
-            match list_resources::<K>(context, key, Some(namespace)).await {
-                Ok(listed) => unseen_names(listed),
-                // One tenant's failure must not block the other tenants.
-                Err(error) => {
-                    tracing::warn!(namespace, %error, "cannot list the tenant's objects, so its deletions are postponed");
-                    UnseenNames::Unknown
-                }
-            }
-        } else {
-            UnseenNames::Unknown
+        let unseen = match list_tenant_resources::<K>(context, key, namespace).await {
+            Some(listed) => unseen_names(listed),
+            // Without a listing, the tenant's deletions are postponed.
+            None => UnseenNames::Unknown,
         };
         deletions.retain(|planned| {
             let belongs_to_this_tenant = tenant_namespace_of(planned) == Some(namespace);
@@ -95,6 +83,33 @@ pub(super) async fn confirmed<K: KubeMetadataResource>(
         });
     }
     Ok(deletions)
+}
+
+/// Lists the objects in a tenant's `namespace` that refer to the cluster in `key`. Returns `None`
+/// if the namespace is not watched or cannot be listed. A failure is only logged, because one
+/// tenant must not block the other tenants.
+async fn list_tenant_resources<K: KubeMetadataResource>(
+    context: &ReconcileContext,
+    key: &MetadataSetKey,
+    namespace: &str,
+) -> Option<ListedMetadataResources> {
+    let watches_all_namespaces = context.namespaces.is_empty();
+    let is_watched = watches_all_namespaces
+        || context
+            .namespaces
+            .iter()
+            .any(|watched| watched == namespace);
+    if !is_watched {
+        return None;
+    }
+
+    match list_resources::<K>(context, key, Some(namespace)).await {
+        Ok(listed) => Some(listed),
+        Err(error) => {
+            tracing::warn!(namespace, %error, "cannot list the tenant's objects, so its deletions are postponed");
+            None
+        }
+    }
 }
 
 /// The RocketMQ names that a namespace's *unseen* objects declare. An object is unseen if the plan

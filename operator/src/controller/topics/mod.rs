@@ -113,6 +113,7 @@ pub async fn run(
     }
     let inbox_senders = Arc::new(inbox_senders);
 
+    // Run each scope's controller on the changes from its own watches and from its inbox.
     let controllers = inboxes.into_iter().map(|(scope, inbox)| {
         let watches = [
             watch::<RocketTopic>(&shared.context, scope).boxed(),
@@ -131,6 +132,7 @@ pub async fn run(
     });
     future::join_all(controllers).await;
 
+    // The watches have ended, so nothing keeps the cached objects up to date any more.
     shared.context.metadata.clear();
 }
 
@@ -398,12 +400,14 @@ async fn reconcile_metadata(
         },
     };
 
+    // Users, unlike topics and consumer groups, are also blocked by a lack of authentication.
     let authentication_blocker = (!has_authentication).then(|| MetadataReconcileBlocker {
         reason: "NoAuthentication",
         message: format!(
             "the RocketCluster {name} has no users: it needs spec.security.authentication"
         ),
     });
+
     let mut pass = MetadataPass::new(shared, cluster);
     let blocker = blocker.as_ref();
 

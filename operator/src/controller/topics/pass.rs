@@ -147,10 +147,13 @@ impl<'a> MetadataPass<'a> {
         let cache = &shared.context.metadata;
         let namespace = self.cluster.namespace().unwrap_or_default();
         let cache_key = set_key::<K>(&namespace, &self.cluster.name_any());
+
+        // Wait until the watch has listed all objects, so that none is mistaken for deleted.
         if cache.is_loading(&cache_key) {
             return Ok(REQUEUE_INTERVAL);
         }
 
+        // Take the names that have changed since the last pass, and the checkpoint of that pass.
         let started_at = Instant::now();
         let cluster_view = self.view(blocker);
         let (mut names_to_examine, stored_checkpoint) = cache.take_changes(&cache_key);
@@ -171,9 +174,8 @@ impl<'a> MetadataPass<'a> {
                 && !has_changed_users
         });
 
-        // If the checkpoint is due or missing, read the versions of the brokers' tables. A due
-        // checkpoint stays valid only if these versions are known, and are the same as at the last
-        // full pass.
+        // If the checkpoint is due or missing, read the versions of the brokers' tables. Discard
+        // the checkpoint if the versions are unknown, or have changed since the last full pass.
         let is_due = match &last_checkpoint {
             Some(checkpoint) => started_at >= checkpoint.due,
             None => true,
@@ -202,36 +204,35 @@ impl<'a> MetadataPass<'a> {
             .reconcile_or_report::<K>(&cache_key, declared, scope, blocker)
             .await?;
 
+        // Pending names that this pass has not examined remain pending.
+        if let Some(last) = &last_checkpoint {
+            pending.extend(last.pending.difference(&names_to_examine).cloned());
+        }
+
         // Store the checkpoint for the next pass.
-        let next_due = |pending: &BTreeSet<String>| {
-            started_at + checkpoint_interval(K::KIND, pending, has_objects, blocker)
-        };
+        let next_due = started_at + checkpoint_interval(K::KIND, &pending, has_objects, blocker);
         let checkpoint = match last_checkpoint {
             // This was a full pass. Only a full pass renews `full_pass_at` and `versions`.
             None => MetadataCheckpoint {
                 view: cluster_view,
                 full_pass_at: started_at,
                 versions: table_versions,
-                due: next_due(&pending),
+                due: next_due,
                 pending,
             },
-            Some(last) => {
-                // Pending names that this pass has not examined remain pending.
-                pending.extend(last.pending.difference(&names_to_examine).cloned());
-
-                // If the old checkpoint was not due yet, the new one must be due no later.
-                // Otherwise frequent changes could postpone the check of the brokers' tables
-                // forever.
-                let mut due = next_due(&pending);
-                if !is_due {
-                    due = due.min(last.due);
-                }
-                MetadataCheckpoint {
-                    pending,
-                    due,
-                    ..last
-                }
-            }
+            // The old checkpoint was due, so a new interval begins.
+            Some(last) if is_due => MetadataCheckpoint {
+                pending,
+                due: next_due,
+                ..last
+            },
+            // This pass came early, because objects have changed. The due time must not get later,
+            // or frequent changes could postpone the check of the brokers' tables forever.
+            Some(last) => MetadataCheckpoint {
+                pending,
+                due: next_due.min(last.due),
+                ..last
+            },
         };
         let due = checkpoint.due;
         cache.set_checkpoint(&cache_key, checkpoint);
@@ -335,14 +336,16 @@ impl<'a> MetadataPass<'a> {
             None => MetadataRecord::read(context, cluster).await?,
         };
 
-        // Withdraw the claims that no grant covers any more. Then take the part that is in `scope`
-        // out of the record. That part is updated below, and put back after planning.
+        // Phase 1: decide which objects take part. First withdraw the claims that no grant covers
+        // any more.
         let all_recorded = record.names_mut(kind);
         self.tenants.withdraw(
             kind,
             &mut all_recorded.claims,
             &mut all_recorded.noted_names,
         );
+
+        // The part of the record that is in `scope` is taken out here, and put back in phase 3.
         let mut recorded_in_scope = all_recorded.take(scope);
 
         // Restrict the objects of tenants to what their grants allow. `refused` gets the objects
@@ -361,28 +364,19 @@ impl<'a> MetadataPass<'a> {
         let object_count = declared.len();
         declared.append(&mut users.accounts_without_object);
 
-        // Read the brokers' tables, and use them to update the recorded placements and claims.
+        // Phase 2: read the brokers' tables, and update the record from them.
         let names = names_to_read(kind, &declared, &recorded_in_scope, &users, scope);
         let mut broker_groups = read_brokers(shared, cluster, kind, &declared, &names).await;
-        match kind {
-            MetadataResourceKind::Topic => {
-                let placements = &mut recorded_in_scope.placements;
-                let rebalanced = &cluster.spec.broker.rebalance_topics;
-                topics::place_ordered_topics(placements, &declared, &mut broker_groups, rebalanced);
-                tenants::count_queues(&mut recorded_in_scope.claims, &declared, &broker_groups);
-            }
-            MetadataResourceKind::User => check_accounts(
-                &mut declared,
-                &mut users,
-                &broker_groups,
-                &mut recorded_in_scope,
-            ),
-            MetadataResourceKind::ConsumerGroup => {}
-        }
+        update_record_from_brokers(
+            cluster,
+            kind,
+            &mut declared,
+            &mut users,
+            &mut broker_groups,
+            &mut recorded_in_scope,
+        );
 
-        // Plan the changes, which also yields the new notes. Write the record before any broker is
-        // changed. Otherwise a crash could leave a name in the brokers without its note, and the
-        // name would never be deleted.
+        // Phase 3: plan the changes, and store the new notes of the plan in the record.
         let plan = topics::plan(
             kind,
             &declared,
@@ -401,9 +395,11 @@ impl<'a> MetadataPass<'a> {
                 .await?;
         }
 
+        // Write the record before any broker is changed. Otherwise a crash could leave a name in
+        // the brokers without its note, and the name would never be deleted.
         record.write(context, cluster).await?;
 
-        // Create and update the topics, consumer groups or users in the brokers.
+        // Phase 4: change the brokers. First create and update. A failed change stays pending.
         let failures = apply_changes(
             &*shared.brokers,
             kind,
@@ -437,8 +433,8 @@ impl<'a> MetadataPass<'a> {
         record.write(context, cluster).await?;
         self.record = Some(record);
 
-        // Write the statuses. A name stays pending if its object may still become ready, or if its
-        // status could not be written.
+        // Phase 5: write the statuses. A name stays pending if its object may still become ready,
+        // or if its status could not be written.
         let statuses = self
             .build_statuses::<K>(
                 &declared,
@@ -480,11 +476,8 @@ impl<'a> MetadataPass<'a> {
         let context = &*self.shared.context;
 
         // A *note* in `recorded` says that a name must be deleted once its object is gone. The note
-        // is removed after the deletion, unless it is for a user and a removed broker group has
-        // left its volumes behind.
-        //
-        // If that group returned, its volumes would bring the deleted user back. So the user's note
-        // is kept for as long as such volumes exist.
+        // is normally removed after the deletion. But a user's note is kept while a removed broker
+        // group has left its volumes behind: if that group returned, it would bring the user back.
         let keeps_deletion_notes = K::KIND == MetadataResourceKind::User
             && !deletions.is_empty()
             && deletion::has_kept_volumes(context, self.cluster).await?;
@@ -496,6 +489,7 @@ impl<'a> MetadataPass<'a> {
         // Each name is pending until its deletion has succeeded.
         pending.extend(deletions.iter().map(|planned| planned.name.clone()));
 
+        // Delete the names that the API server confirms to have no object.
         let confirmed =
             deletion::confirmed::<K>(context, key, planned_from, &recorded.claims, deletions)
                 .await?;
@@ -626,6 +620,28 @@ fn check_accounts(
             .iter()
             .filter(|name| table.contains_key(*name));
         recorded.noted_names.extend(leftovers.cloned());
+    }
+}
+
+/// Updates `recorded` from the tables that were read from `brokers`. For topics, places the ordered
+/// topics on broker groups, and counts the queues of each tenant's claims. For users, calls
+/// [`check_accounts`].
+fn update_record_from_brokers(
+    cluster: &RocketCluster,
+    kind: MetadataResourceKind,
+    declared: &mut [DesiredMetadata],
+    users: &mut UserAccounts,
+    brokers: &mut [BrokerGroupMetadata],
+    recorded: &mut RecordedNames,
+) {
+    match kind {
+        MetadataResourceKind::Topic => {
+            let rebalanced = &cluster.spec.broker.rebalance_topics;
+            topics::place_ordered_topics(&mut recorded.placements, declared, brokers, rebalanced);
+            tenants::count_queues(&mut recorded.claims, declared, brokers);
+        }
+        MetadataResourceKind::User => check_accounts(declared, users, brokers, recorded),
+        MetadataResourceKind::ConsumerGroup => {}
     }
 }
 

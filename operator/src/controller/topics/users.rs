@@ -202,17 +202,21 @@ impl UserAccounts {
         user_accounts
             .accounts_without_object
             .extend(reconciler.initial_user().await?);
+
+        // The CA is needed only for the users' Secrets: for client certificates and trusted CAs.
         if !users.is_empty() {
             reconciler.ca = reconciler.read_ca().await?;
         }
 
+        // Several RocketUser objects may declare the same user name. `owners` picks one of them as
+        // the *owner* of that name.
         let all_users = [&*users, &user_accounts.accounts_without_object[..]].concat();
         let owners = topics::owners(&all_users);
+
+        // Prepare the Secret of each owner, which yields the user's current account. A placeholder,
+        // which stands for an unreadable object, gets no Secret.
         let mut current_account_by_user = HashMap::new();
         for user in users.iter_mut() {
-            // Several RocketUser objects may declare the same user name. `owners` picks one of them
-            // as the *owner* of that name, and only the owner gets a Secret. A placeholder, which
-            // stands for an unreadable object, gets no Secret either.
             let owns_name = owners[&*user.name].id() == user.id();
             if owns_name && !user.is_placeholder {
                 let account = user_accounts.prepare_user(&reconciler, user).await?;
@@ -246,10 +250,12 @@ impl UserAccounts {
         reconciler: &UserSecretReconciler<'_>,
         user: &mut DesiredMetadata,
     ) -> Result<String, Error> {
+        // Find the source of the password, and then load or create the Secret.
         let origin_result = reconciler.password_origin(user).await;
         let origin =
             catch_user_problem(user, origin_result)?.unwrap_or(PasswordOrigin::Unavailable);
         let load_result = reconciler.load_secret(user, &origin).await;
+
         // There is no Secret if loading has failed, or if no password is available to create one.
         let usable_secret = catch_user_problem(user, load_result)?.flatten();
         let Some(mut secret) = usable_secret else {
@@ -272,7 +278,8 @@ impl UserAccounts {
         let account = data[USERNAME].clone();
         user.set_password(&data[PASSWORD]);
 
-        // While an account is pending, the previous account is the one that is still in the Secret.
+        // Keep the previous account in the brokers. While an account is pending, the previous
+        // account is the one that is still in the Secret.
         let previous_account = match pending_account {
             Some(_) => Some(secret.data[USERNAME].clone()),
             None => user.previous_account(&account, &now()),
@@ -281,6 +288,7 @@ impl UserAccounts {
             .extend(previous_account.as_ref().map(|name| user.for_account(name)));
         self.superseded.extend(accounts::predecessors(&account));
 
+        // Keep the Secret, which is completed after the brokers have been changed.
         let prepared = PreparedUser {
             secret,
             pending_account,
@@ -433,13 +441,13 @@ impl UserSecretReconciler<'_> {
             return Ok(PasswordOrigin::Provided(cached.data[key].clone()));
         }
 
-        let mut wait_for_secret = |complaint: &str| {
+        let secret_problem = |complaint: &str| {
             let message = format!("the Secret {name} of spec.passwordSecretRef {complaint}");
-            user.problem = Some(MetadataProblem::WaitsForSecret(message));
-            PasswordOrigin::Unavailable
+            MetadataProblem::WaitsForSecret(message)
         };
         let Some(live_secret) = self.read_secret(&user.namespace, name).await? else {
-            return Ok(wait_for_secret("does not exist"));
+            user.problem = Some(secret_problem("does not exist"));
+            return Ok(PasswordOrigin::Unavailable);
         };
 
         // Cache only the Secret's password entry.
@@ -450,7 +458,10 @@ impl UserSecretReconciler<'_> {
                 cache.insert(&secret);
                 Ok(PasswordOrigin::Provided(password.to_owned()))
             }
-            Err(InvalidSecret::MissingKey(_)) => Ok(wait_for_secret(&format!("has no key {key}"))),
+            Err(InvalidSecret::MissingKey(_)) => {
+                user.problem = Some(secret_problem(&format!("has no key {key}")));
+                Ok(PasswordOrigin::Unavailable)
+            }
             Err(problem) => Err(secrets::unusable(name, &problem)),
         }
     }

@@ -106,6 +106,8 @@ pub(crate) fn lag(
             .map(lite_lag_change_per_second)
             .sum(),
     };
+
+    // The group catches up only if it has a lag and that lag is shrinking.
     let ms_until_caught_up = lag_change_per_second
         .filter(|change| *change < 0.0 && lag > 0)
         .map(|change| (lag as f64 / -change * 1000.0) as i64);

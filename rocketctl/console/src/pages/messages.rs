@@ -152,7 +152,9 @@ fn escape_control_chars(text: &str) -> String {
 /// Indents a valid JSON document without parsing its values, so that numbers of any length stay as
 /// they are. Returns `None` if the result has more than `max_bytes` bytes.
 fn indent(json: &str, max_bytes: usize) -> Option<String> {
+    /// Deeper levels are not indented any further.
     const MAX_DEPTH: usize = 64;
+
     let mut out = String::with_capacity(json.len() * 2);
     let mut depth = 0_usize;
     let mut in_string = false;
@@ -169,6 +171,7 @@ fn indent(json: &str, max_bytes: usize) -> Option<String> {
             return None;
         }
 
+        // Copy the content of a string unchanged, up to the first quote that is not escaped.
         if in_string {
             out.push(c);
 
@@ -182,6 +185,7 @@ fn indent(json: &str, max_bytes: usize) -> Option<String> {
             continue;
         }
 
+        // Outside of strings, drop the original whitespace, and add line breaks and indentation.
         match c {
             '{' | '[' => {
                 out.push(c);

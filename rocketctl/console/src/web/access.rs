@@ -70,6 +70,7 @@ pub(super) async fn quotas(visit: ConsoleRequestContext) -> Response {
         Err(error) => return ConsolePageError::offline(error).show(&visit),
     };
 
+    // Ask each master for its three quota tables, its status, and whether it authenticates clients.
     let broker_count = masters.len();
     let requests = masters.iter().map(|master| {
         let (_name, address) = master;
@@ -112,19 +113,13 @@ pub(super) async fn quotas(visit: ConsoleRequestContext) -> Response {
             without_authentication.push(name.clone());
         }
 
-        if let Some((_version, topic_quotas)) = topics.value.as_deref() {
-            quotas.extend(
-                topic_quotas
-                    .iter()
-                    .map(|(name, quota)| ("topic", name.as_str(), *quota)),
-            );
-        }
-        if let Some((_version, group_quotas)) = groups.value.as_deref() {
-            quotas.extend(
-                group_quotas
-                    .iter()
-                    .map(|(name, quota)| ("group", name.as_str(), *quota)),
-            );
+        // Add the quotas of topics and of groups.
+        for (scope, table) in [("topic", topics), ("group", groups)] {
+            if let Some((_version, quota_by_owner)) = table.value.as_deref() {
+                for (name, quota) in quota_by_owner {
+                    quotas.push((scope, name.as_str(), *quota));
+                }
+            }
         }
 
         // The broker's health report says which quotas are exhausted.

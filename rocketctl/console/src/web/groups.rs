@@ -55,31 +55,10 @@ pub(super) async fn list(context: ConsoleRequestContext) -> Response {
     let paged = context.paginate(names);
 
     let masters = cache.masters().await.unwrap_or_default();
-    let rows = paged.names.iter().map(async |name| {
-        // Each row combines the responses of all masters about one group.
-        let progress_requests = join_all(
-            masters
-                .iter()
-                .map(|(_, address)| cache.progress(address, name, LIST_TTL)),
-        );
-        let member_requests = join_all(
-            masters
-                .iter()
-                .map(|(_, address)| cache.members(address, name, LIST_TTL)),
-        );
-        let (progress_responses, member_responses, dead_letters) =
-            futures::join!(progress_requests, member_requests, cache.dead_letters(name));
-
-        let progress: Vec<_> = progress_responses.iter().collect();
-        let rates = record_history(&cache, name, &progress).trend();
-        groups::ConsumerGroupRow {
-            name: name.clone(),
-            members: count_distinct_clients(&member_responses),
-            is_failing: rates.is_failing(dead_letters, crate::cache::now_ms()),
-            lag: groups::lag(&progress, rates),
-            rates,
-        }
-    });
+    let rows = paged
+        .names
+        .iter()
+        .map(|name| group_row(&cache, &masters, name));
 
     let page = groups::ConsumerGroupListPage {
         groups: join_all(rows).await,
@@ -87,6 +66,37 @@ pub(super) async fn list(context: ConsoleRequestContext) -> Response {
         paged,
     };
     context.show("groups.html", &page)
+}
+
+/// Builds the row of the consumer group `name` from the responses of all `masters`, which are
+/// pairs of a broker name and an address.
+async fn group_row(
+    cache: &CacheReader,
+    masters: &[(String, String)],
+    name: &str,
+) -> groups::ConsumerGroupRow {
+    let progress_requests = join_all(
+        masters
+            .iter()
+            .map(|(_, address)| cache.progress(address, name, LIST_TTL)),
+    );
+    let member_requests = join_all(
+        masters
+            .iter()
+            .map(|(_, address)| cache.members(address, name, LIST_TTL)),
+    );
+    let (progress_responses, member_responses, dead_letters) =
+        futures::join!(progress_requests, member_requests, cache.dead_letters(name));
+
+    let progress: Vec<_> = progress_responses.iter().collect();
+    let rates = record_history(cache, name, &progress).trend();
+    groups::ConsumerGroupRow {
+        name: name.to_owned(),
+        members: count_distinct_clients(&member_responses),
+        is_failing: rates.is_failing(dead_letters, crate::cache::now_ms()),
+        lag: groups::lag(&progress, rates),
+        rates,
+    }
 }
 
 /// Counts the clients in the responses of all masters. A client that is connected to several
@@ -156,6 +166,7 @@ async fn detail_page(
     check_name(name)?;
     let masters = cache.masters().await.map_err(ConsolePageError::offline)?;
 
+    // Ask each master for the group's progress, members and config.
     let requests = masters.iter().map(async |(_, address)| {
         futures::join!(
             cache.progress(address, name, DETAIL_TTL),
@@ -165,6 +176,7 @@ async fn detail_page(
     });
     let (responses, dead_letters) = futures::join!(join_all(requests), cache.dead_letters(name));
 
+    // Merge the responses into one snapshot, from which the group is diagnosed.
     let progress: Vec<_> = responses.iter().map(|(progress, ..)| progress).collect();
     let mut snapshot = ConsumerGroupSnapshot {
         queue_progress: groups::queues(progress.iter().copied()),
@@ -262,6 +274,8 @@ pub(super) async fn preview_reset(
         Err(problem) => return problem.show(&context),
     };
 
+    // The form offers the topics that the group consumes. By default, it selects the first topic
+    // that is not a retry topic.
     let topics: BTreeSet<String> = description
         .queues
         .iter()
@@ -294,6 +308,7 @@ pub(super) async fn preview_reset(
     let Some(target) = reset_target(target_text, context.locale()) else {
         return ConsolePageError::invalid_time().show(&context);
     };
+
     // When the user confirms, the page submits `preview.to` as the target of the reset. Store an
     // absolute time there, so that a relative time such as `-2h` means the same instant in the
     // preview and in the reset.
@@ -302,6 +317,7 @@ pub(super) async fn preview_reset(
         preview.to_ms = Some(ms);
     }
 
+    // Compute how the reset would move the offset of each queue.
     let route = match route(&cache, &topic).await {
         Ok(route) => route,
         Err(problem) => return problem.show(&context),

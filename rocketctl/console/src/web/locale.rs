@@ -259,17 +259,9 @@ impl DisplayLocale {
             translation
         });
 
-        // The other filters format a value. They show a question mark if the value is
-        // missing or cannot be formatted.
+        // The other filters format a value.
         let mut add_formatter = |name: &'static str, format: fn(&Self, &Value) -> Option<Value>| {
-            let locale = self.clone();
-            templates.add_filter(name, move |value: Value| {
-                let formatted = match value.kind() {
-                    ValueKind::None | ValueKind::Undefined => None,
-                    _ => format(&locale, &value),
-                };
-                formatted.unwrap_or_else(|| unknown(&locale))
-            });
+            self.add_formatting_filter(templates, name, format);
         };
 
         add_formatter("num", |_, value| {
@@ -304,6 +296,24 @@ impl DisplayLocale {
             Some(Value::from_safe_string(format!(
                 r#"<span class="when">{ago} <time>{exact}</time></span>"#
             )))
+        });
+    }
+
+    /// Registers the template filter `name`, which formats a value with `format`. The filter shows
+    /// a question mark if the value is missing or cannot be formatted.
+    fn add_formatting_filter(
+        &self,
+        templates: &mut Environment<'static>,
+        name: &'static str,
+        format: fn(&Self, &Value) -> Option<Value>,
+    ) {
+        let locale = self.clone();
+        templates.add_filter(name, move |value: Value| {
+            let formatted = match value.kind() {
+                ValueKind::None | ValueKind::Undefined => None,
+                _ => format(&locale, &value),
+            };
+            formatted.unwrap_or_else(|| unknown(&locale))
         });
     }
 }

@@ -105,6 +105,7 @@ impl AuthProxyUserCache {
         app: &ConsoleAppState,
         user: &str,
     ) -> Result<ConsoleUserContext, ConsolePageError> {
+        // Use the cached context if the user's password was verified recently.
         let cached = self.0.lock().get(user).map(|entry| {
             let is_fresh = entry.verified_at.elapsed() < USER_TTL;
             (entry.user_context.clone(), is_fresh)
@@ -115,6 +116,7 @@ impl AuthProxyUserCache {
             return Ok(user_context.clone());
         }
 
+        // The entry is missing or stale, so fetch the current password.
         let credentials = match (fetch_password(app, user).await, cached) {
             (Ok(password), _) => credentials(user, &password),
             // The brokers are unavailable, so keep using the stale entry. The pages report the
@@ -130,6 +132,7 @@ impl AuthProxyUserCache {
             }
         };
 
+        // Limit the size of the cache. Evicted users are looked up again on their next request.
         let mut users = self.0.lock();
         if users.len() >= MAX_USERS {
             users.clear();

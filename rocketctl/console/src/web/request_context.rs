@@ -125,6 +125,7 @@ impl FromRequestParts<Arc<ConsoleAppState>> for ConsoleRequestContext {
             .cloned()
             .unwrap_or_default();
 
+        // A client asks for JSON with the path suffix `.json`, or else with `format=json`.
         let has_json_suffix = parts
             .extensions
             .get::<JsonRequested>()
@@ -148,6 +149,7 @@ impl FromRequestParts<Arc<ConsoleAppState>> for ConsoleRequestContext {
         };
         let [language, zone_name, theme] = PREFERENCE_PARAMS.map(take_preference);
 
+        // Without a preference, use the browser's language and the system's time zone.
         let accept_language = parts
             .headers
             .get(ACCEPT_LANGUAGE)

@@ -67,22 +67,13 @@ pub(super) async fn broker(Path(address): Path<String>, visit: ConsoleRequestCon
     // Build the group's rows as on the cluster page. Then take out this broker's row, which leaves
     // the rows of its peers.
     let group_rows = cluster::page(&cluster_info, &reports).groups;
-    let broker_and_group = group_rows.into_iter().find_map(|mut group| {
-        let index = group.brokers.iter().position(|b| b.address == address)?;
-        Some((group.brokers.remove(index), group))
-    });
+    let broker_and_group = take_broker_row(group_rows, &address);
     let Some((broker, group)) = broker_and_group else {
         return not_registered().show(&visit);
     };
 
     // The query parameter `search` filters the config and the statistics by key.
     let search_text = visit.get("search").to_lowercase();
-    let filter_by_key = |values: &BTreeMap<String, String>| {
-        let mut matches = values.clone();
-        matches.retain(|key, _| key.to_lowercase().contains(&search_text));
-        matches
-    };
-
     let report = reports.get(&address).and_then(|r| r.value.as_deref());
     let page = cluster::BrokerDetailPage {
         cluster: group.cluster,
@@ -91,8 +82,31 @@ pub(super) async fn broker(Path(address): Path<String>, visit: ConsoleRequestCon
         peers: group.brokers,
         not_ready_reason: report.and_then(|report| report.runtime.not_ready_reason.clone()),
         health: report.and_then(|report| report.runtime.health.clone()),
-        config: config.value.as_deref().map(filter_by_key),
-        statistics: report.map(|report| filter_by_key(&report.runtime.raw_table)),
+        config: config
+            .value
+            .as_deref()
+            .map(|values| filter_by_key(values, &search_text)),
+        statistics: report.map(|report| filter_by_key(&report.runtime.raw_table, &search_text)),
     };
     visit.show("broker.html", &page)
+}
+
+/// Removes the row of the broker at `address` from its group. Returns that row and the group.
+fn take_broker_row(
+    groups: Vec<cluster::BrokerGroupRow>,
+    address: &str,
+) -> Option<(cluster::ClusterPageBrokerRow, cluster::BrokerGroupRow)> {
+    for mut group in groups {
+        if let Some(index) = group.brokers.iter().position(|row| row.address == address) {
+            return Some((group.brokers.remove(index), group));
+        }
+    }
+    None
+}
+
+/// Returns the entries whose key, in lowercase, contains `search_text`.
+fn filter_by_key(values: &BTreeMap<String, String>, search_text: &str) -> BTreeMap<String, String> {
+    let mut matches = values.clone();
+    matches.retain(|key, _| key.to_lowercase().contains(search_text));
+    matches
 }

@@ -140,6 +140,7 @@ impl ConsoleSessionStore {
             verified_at: Instant::now(),
         };
 
+        // If a limit on sessions is reached, `session_to_end` chooses the session to evict.
         let mut sessions_by_key = self.by_cookie.lock();
         let eviction_candidates: Vec<_> = sessions_by_key
             .iter()

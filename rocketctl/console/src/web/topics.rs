@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use admin::{
-    AdminError, BrokerTopicConfigDiff, SendResult, TopicChangeResultsByServer, TopicConfigPatch,
-    publish_queues, route_brokers, select_broker_addr, send_to, unique_id,
+    AdminClient, AdminError, BrokerTopicConfigDiff, SendResult, TopicChangeResultsByServer,
+    TopicConfigPatch, publish_queues, route_brokers, select_broker_addr, send_to, unique_id,
 };
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -252,25 +252,34 @@ pub(super) async fn preview_delete(
     };
 
     let group_lags = topic.groups.iter().map(async |group| {
-        let addresses = topic
-            .brokers
-            .iter()
-            .filter_map(|broker| broker.address.as_ref());
-        let requests = addresses.map(|address| cache.progress(address, group, DETAIL_TTL));
-        let responses = join_all(requests).await;
-
-        // Add up the group's lag in this topic. A broker without a response yields `None`, which
-        // makes the whole sum `None`.
-        let broker_lags = responses.iter().map(|response| {
-            let queues = response.value.as_ref()?.stats.offset_table.iter();
-            let topic_queues = queues.filter(|(queue, _)| queue.topic == name);
-            Some(topic_queues.map(|(_, offsets)| offsets.lag()).sum::<i64>())
-        });
-        (group.clone(), broker_lags.sum())
+        let lag = lag_in_topic(&cache, &topic.brokers, group, &name).await;
+        (group.clone(), lag)
     });
     let unconsumed = join_all(group_lags).await;
 
     visit.show("delete.html", &DeleteTopicPreview { topic, unconsumed })
+}
+
+/// Returns the lag of `group` in `topic`, summed over `brokers`. Returns `None` if a broker has not
+/// responded.
+async fn lag_in_topic(
+    cache: &CacheReader,
+    brokers: &[topics::TopicBrokerRow],
+    group: &str,
+    topic: &str,
+) -> Option<i64> {
+    let addresses = brokers.iter().filter_map(|broker| broker.address.as_ref());
+    let requests = addresses.map(|address| cache.progress(address, group, DETAIL_TTL));
+
+    let mut lag = 0;
+    for response in join_all(requests).await {
+        for (queue, offsets) in response.value.as_ref()?.stats.offset_table.iter() {
+            if queue.topic == topic {
+                lag += offsets.lag();
+            }
+        }
+    }
+    Some(lag)
 }
 
 /// Deletes a topic from all masters and name servers, if the user has typed its name to confirm.
@@ -445,22 +454,7 @@ pub(super) async fn send(Path(topic): Path<String>, form: ChangeForm) -> Respons
     let now_ms = u64::try_from(crate::cache::now_ms()).unwrap_or(0);
     let admin = form.context.cluster.admin();
 
-    // Choose the queue. If the form's field `lite` names a lite topic, the message must go to that
-    // lite topic's queue. Otherwise the clock picks an arbitrary queue.
-    let destination = match form.get("lite") {
-        "" => {
-            let index = usize::try_from(now_ms).unwrap_or(0) % queues.len().max(1);
-            queues.get(index).ok_or(ConsoleSendError::NoWritableQueue)
-        }
-        lite_topic => match admin.lite_topic_queue(&queues, lite_topic).await {
-            Ok(Some(destination)) => Ok(destination),
-            Ok(None) => Err(ConsoleSendError::LiteTopicNotWritable(
-                lite_topic.to_owned(),
-            )),
-            Err(error) => Err(ConsoleSendError::from(error)),
-        },
-    };
-    let (queue, address) = match destination {
+    let (queue, address) = match choose_queue(admin, &queues, form.get("lite"), now_ms).await {
         Ok(destination) => destination,
         Err(why) => return ConsolePageError::bad_request(why.to_string()).show(&form.context),
     };
@@ -493,6 +487,24 @@ pub(super) async fn send(Path(topic): Path<String>, form: ChangeForm) -> Respons
         link,
         vec![TargetOutcome::new(target, result)],
     ))
+}
+
+/// Chooses the queue for a test message from `queues`, which are paired with their masters'
+/// addresses. Unless `lite_topic` is empty, the message must go to that lite topic's queue.
+/// Otherwise the clock picks an arbitrary queue.
+async fn choose_queue<'a>(
+    admin: &AdminClient,
+    queues: &'a [(MessageQueue, String)],
+    lite_topic: &str,
+    now_ms: u64,
+) -> Result<&'a (MessageQueue, String), ConsoleSendError> {
+    if lite_topic.is_empty() {
+        let index = usize::try_from(now_ms).unwrap_or(0) % queues.len().max(1);
+        return queues.get(index).ok_or(ConsoleSendError::NoWritableQueue);
+    }
+
+    let destination = admin.lite_topic_queue(queues, lite_topic).await?;
+    destination.ok_or_else(|| ConsoleSendError::LiteTopicNotWritable(lite_topic.to_owned()))
 }
 
 /// Encodes the properties of the test message that the form describes.

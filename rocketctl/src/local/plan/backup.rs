@@ -73,6 +73,7 @@ impl HelperPlanner<'_> {
             return Ok(None);
         };
 
+        // Map each of the container's mount paths to a directory of this pod.
         let pod_directory = self.directory.join(&self.pod.name);
         let mounts: BTreeMap<String, PathBuf> = container
             .volume_mounts
@@ -80,6 +81,7 @@ impl HelperPlanner<'_> {
             .flatten()
             .map(|mount| (mount.mount_path.clone(), pod_directory.join(&mount.name)))
             .collect();
+
         let variables = container.env.as_deref().unwrap_or_default();
         let mut process = HelperContainerSpec {
             env: environment(self.pod, variables, self.secrets),
@@ -97,18 +99,19 @@ impl HelperPlanner<'_> {
         for argument in container.args.iter().flatten() {
             // Substitute the `$(VARIABLE)` references, as Kubernetes does.
             let argument = expand(argument, &process.env);
-            process.args.push(match argument.split_once("=s3://") {
-                Some((option, bucket_path)) => {
-                    let bucket = data_root.join(BUCKETS).join(bucket_path);
-                    let argument = format!("{option}={}", bucket.display());
-                    process.directories.push(bucket);
-                    argument
-                }
-                None if argument.starts_with("--listen=") => {
-                    format!("--listen={}", self.sidecar_address(self.pod)?)
-                }
-                None => localize_argument(&argument, &mounts),
-            });
+
+            // Replace a bucket, the listen address or a mounted path by its local equivalent.
+            let local_argument = if let Some((option, bucket_path)) = argument.split_once("=s3://")
+            {
+                let bucket = data_root.join(BUCKETS).join(bucket_path);
+                process.directories.push(bucket.clone());
+                format!("{option}={}", bucket.display())
+            } else if argument.starts_with("--listen=") {
+                format!("--listen={}", self.sidecar_address(self.pod)?)
+            } else {
+                localize_argument(&argument, &mounts)
+            };
+            process.args.push(local_argument);
         }
 
         if name == RESTORE {

@@ -49,6 +49,22 @@ struct SecurityStep {
     admin: Arc<dyn ClusterAdmin>,
 }
 
+/// Whether the server of every ready pod has reported its status.
+fn have_ready_pods_reported(observed: &ObservedCluster) -> bool {
+    observed
+        .pods
+        .iter()
+        .filter(|pod| pod.ready)
+        .all(|pod| pod.server.is_some())
+}
+
+/// Hides the existing StatefulSets and the planner's records of them, so that the planner treats
+/// the cluster as new. The planner then yields the final objects at once, and plans no restarts.
+fn present_as_new_cluster(observed: &mut ObservedCluster) {
+    observed.stateful_sets.clear();
+    observed.records.clear();
+}
+
 /// Whether the reconcile may proceed based on health probes alone, without the servers' status
 /// reports. Servers refuse to report if their access control was configured by hand.
 ///
@@ -152,34 +168,29 @@ impl Supervisor {
     ) -> Result<ReconcilePlan> {
         let mut last_complete_reports_at = Instant::now();
         loop {
-            // Subscribe before observing, so that no change is missed.
+            // Subscribe before observing, so that the wait at the end of the loop misses no change.
             let mut pod_changes = self.status_store.subscribe();
+
+            // Observe the pods. Their state may show that the next security step is due.
             let mut observed = self.observe_pods();
             if effective_security(cluster, &observed) != security_step.settings {
                 *security_step = self.begin_security_step(manifest, &observed)?;
             }
+
+            // Add the servers' status reports to the observation.
             observe(&*security_step.admin, cluster, &mut observed).await;
             self.make_reports_match_kubernetes(&mut observed);
 
             // Normally every ready server reports its status. If a server keeps refusing to report,
             // the planner would wait forever. After `REPORT_TIMEOUT`, therefore, rely on the pods'
             // health probes alone, if that is safe.
-            let have_all_reported = observed
-                .pods
-                .iter()
-                .filter(|pod| pod.ready)
-                .all(|pod| pod.server.is_some());
-            if have_all_reported {
+            if have_ready_pods_reported(&observed) {
                 last_complete_reports_at = Instant::now();
             }
             let relies_on_probes = last_complete_reports_at.elapsed() > REPORT_TIMEOUT
                 && probes_suffice(cluster, &observed);
             if relies_on_probes {
-                // Hide the existing StatefulSets and the planner's records of them, so that the
-                // planner treats the cluster as new. The planner then yields the final objects at
-                // once, and plans no restarts.
-                observed.stateful_sets.clear();
-                observed.records.clear();
+                present_as_new_cluster(&mut observed);
             }
 
             let mut plan = plan(cluster, &observed);
@@ -196,14 +207,15 @@ impl Supervisor {
                 continue;
             }
 
+            // Execute the rest of the plan: its requests to the servers, and its restarts.
             self.localize_added_member_address(&mut plan);
             let execution_report = execute(&*security_step.admin, &plan, &observed).await;
             for restart in plan.restarts() {
                 self.restart(&restart.pod);
             }
 
-            // When relying on probes, the plan has no restarts (see above). So restart the outdated
-            // pods here, one at a time.
+            // When relying on probes, the planner sees a new cluster and plans no restarts. So
+            // restart the outdated pods here, one at a time.
             if relies_on_probes && let Some(pod) = self.next_outdated(cluster, &observed) {
                 self.restart(&pod);
                 continue;
@@ -219,6 +231,7 @@ impl Supervisor {
             }
             self.report_progress(&plan, execution_report);
 
+            // If work remains, start over when a pod changes, or after `REQUEUE_INTERVAL`.
             if is_finished(&plan) {
                 return Ok(plan);
             }
@@ -290,6 +303,7 @@ impl Supervisor {
         manifest: &ClusterManifest,
         observed: &ObservedCluster,
     ) -> Result<SecurityStep> {
+        // Determine the security settings of this step, and store the Secrets that they need.
         let mut cluster = manifest.cluster.clone();
         cluster.security = effective_security(&cluster, observed);
         let path = &self.directory.path;
@@ -299,11 +313,11 @@ impl Supervisor {
         let secrets =
             secrets::prepare(path, &cluster, &manifest.secrets, &users, now, should_write)?;
 
+        // The admin client uses the credentials and certificates in these Secrets. If the cluster
+        // has neither users nor TLS (`is_open`), use the credentials from the command line. Pass no
+        // servers to `client_config`, because it would otherwise add the credentials of the local
+        // cluster that those servers belong to.
         let access = LocalCredentialPaths::new(path, &cluster.name, &cluster.security);
-
-        // If the cluster has neither users nor TLS (`is_open`), use the credentials from the
-        // command line. Pass no servers to `client_config`, because it would otherwise add the
-        // credentials of the local cluster that those servers belong to.
         let mut client_config = if access.is_open() {
             let no_servers = "";
             crate::client::client_config(no_servers)
@@ -312,6 +326,7 @@ impl Supervisor {
         };
         access.fill_in_client_config(&mut client_config)?;
 
+        // Publish the step as a new revision, without the problems of the previous revision.
         self.status_store.change(|status| {
             // Revision 0 is the initial start, which keeps the phase `Starting`.
             if status.revision > 0 {
@@ -435,6 +450,7 @@ impl Supervisor {
         plan: &ReconcilePlan,
         secrets: &KubeSecretsByName,
     ) -> Result<bool> {
+        // Translate the plan's objects into the specs of local pods.
         let directory = &self.directory;
         let broker = &plan.cluster.broker;
         let mut addresses = self.addresses()?;
@@ -463,6 +479,7 @@ impl Supervisor {
         directory.write_migration(broker.migration.as_ref())?;
         directory.write_addresses(&addresses)?;
         directory.replace("hosts", local_cluster.hosts_file.as_bytes())?;
+
         let name_servers = local_cluster
             .name_servers
             .iter()
@@ -470,6 +487,7 @@ impl Supervisor {
             .collect();
         self.status_store.change(|s| s.name_servers = name_servers);
 
+        // Remember the new desired state, and then bring the processes in line with it.
         self.applied_objects = plan.objects.clone();
         self.desired_pods = desired_pods.clone();
         self.remove_surplus_pods().await;
@@ -540,8 +558,9 @@ impl Supervisor {
     /// Creates or updates the manifest's topics, consumer groups and users on the brokers. Deletes
     /// the users that were removed from the manifest.
     async fn apply_metadata(&self, manifest: &ClusterManifest, step: &SecurityStep) -> Result<()> {
-        // A user is created only if its Secret is passed to `apply`. Without authentication, the
-        // brokers should have no users, so pass no Secrets in that case.
+        // With authentication, the Secrets on disk that the manifest no longer needs identify the
+        // removed users. Without authentication, the brokers should have no users. Pass no Secrets
+        // to `apply` then, because it creates a user only if it gets that user's Secret.
         let no_secrets = KubeSecretsByName::new();
         let (secrets, removed_users_by_secret) = match manifest.cluster.security.authentication {
             Some(_) => {

@@ -27,6 +27,10 @@ struct CostEstimate(FilterCost);
 
 impl CostEstimate {
     /// Adds the cost of evaluating `node` and all of its operands.
+    ///
+    /// A cost has two parts: `fixed_steps`, and `steps_per_byte` for each byte of the message's
+    /// properties. The second argument of [`Self::add_operand`] is the number of steps that the
+    /// operator spends on each byte of the operand.
     fn add_node(&mut self, node: &SqlNode) {
         self.0.fixed_steps += NODE_STEPS;
 
@@ -69,6 +73,8 @@ impl CostEstimate {
             SqlNode::Substring {
                 operand, matcher, ..
             } => {
+                // `CONTAINS` scans the whole operand. `STARTSWITH` and `ENDSWITH` read only as many
+                // bytes as the search text has.
                 let is_search = matches!(matcher, SqlSubstringMatcher::Within(_));
                 self.add_operand(operand, usize::from(is_search));
                 self.0.fixed_steps += matcher.text().len();

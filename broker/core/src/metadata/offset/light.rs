@@ -118,8 +118,11 @@ impl ConsumerOffsetManager {
         }
     }
 
-    /// Creates a cell, and moves the idle offset into it if there is one. The table of cells must
-    /// be locked for writing.
+    /// Creates a *cell*, which holds one group's offsets in one topic, and counts it. The table of
+    /// cells must be locked for writing.
+    ///
+    /// An offset in a light queue may be *idle*: stored as a plain number, without a cell. Such an
+    /// offset moves into the new cell.
     pub(super) fn new_cell(&self, group: &str, topic: &str) -> Arc<OffsetCell> {
         let cell = OffsetCell::default();
         if store::is_light_queue(topic) {
@@ -147,6 +150,8 @@ impl ConsumerOffsetManager {
                 self.counts.on_retry_topics.fetch_add(1, Ordering::Relaxed);
             }
 
+            // If the topic has many queues, the pair weighs more in the users' shares: one more
+            // entry for each extra block of queues.
             let extra_blocks = self.extra_blocks_per_pair(topic);
             self.queue_blocks
                 .count

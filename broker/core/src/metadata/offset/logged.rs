@@ -145,6 +145,24 @@ impl GroupTopicOffsets {
         }
     }
 
+    /// On a slave, removes the offsets of the queues that a snapshot lacks. As in [`Self::apply`],
+    /// an offset is kept if it was committed to this slave and the master does not have it yet.
+    /// Returns whether the snapshot lacks any queue.
+    fn remove_missing(&mut self, is_in_snapshot: impl Fn(&i32) -> bool) -> bool {
+        let missing_queue_ids: Vec<i32> = self
+            .committed
+            .keys()
+            .copied()
+            .filter(|id| !is_in_snapshot(id))
+            .collect();
+
+        let no_offset = StateLogConsumerOffset::default();
+        for queue_id in &missing_queue_ids {
+            self.apply(*queue_id, no_offset);
+        }
+        !missing_queue_ids.is_empty()
+    }
+
     /// Returns the state log rows for the offsets of `queue_ids`. Each row has at most `per_row`
     /// queues.
     fn rows(
@@ -355,20 +373,8 @@ impl ConsumerOffsetManager {
                     snapshot_queues.is_some_and(|queues| queues.contains_key(id))
                         || (*id == LIGHT_QUEUE_ID && light_offset.is_some())
                 };
-                let ids_not_in_snapshot: Vec<i32> = offsets
-                    .committed
-                    .keys()
-                    .copied()
-                    .filter(|id| !is_in_snapshot(id))
-                    .collect();
-
-                // Remove the offsets of these queues by applying `no_offset`. `apply` keeps an
-                // offset that was committed to this slave and that the master does not have yet.
-                let no_offset = StateLogConsumerOffset::default();
-                for queue_id in &ids_not_in_snapshot {
-                    offsets.apply(*queue_id, no_offset);
-                }
-                if !ids_not_in_snapshot.is_empty() {
+                let may_have_shrunk = offsets.remove_missing(is_in_snapshot);
+                if may_have_shrunk {
                     shrunk_cells.push((group.clone(), topic.clone()));
                 }
             }

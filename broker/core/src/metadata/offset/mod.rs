@@ -674,6 +674,7 @@ impl ConsumerOffsetManager {
         });
         let offsets_to_clamp = self.collect_offsets_to_clamp();
 
+        // List the queues to check now, because `offsets_to_clamp` is moved below.
         let mut queues = Vec::new();
         for (topic, topic_offsets) in &offsets_to_clamp {
             for (&queue_id, &highest_group_offset) in &topic_offsets.max_offset_by_queue {

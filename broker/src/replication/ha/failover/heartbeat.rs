@@ -89,18 +89,19 @@ pub(super) async fn run(failover: &FailoverService) {
 
     let registration = broker.node.registrar.state();
 
-    // A failing registration is tolerated for a grace period. The period starts anew in every round
-    // in which the registration is not failing.
+    // A failing registration makes this broker unfit only after a grace period.
     let registration_grace =
         broker.node.settings.election_timeout.duration() * UNREGISTERED_TIMEOUTS;
     let mut registration_grace_start = clock.monotonic();
 
     loop {
+        // The grace period starts anew in every round in which the registration is not failing.
         let is_registration_failing =
             registration.registered_servers() == 0 && registration.last_error().is_some();
         if !is_registration_failing {
             registration_grace_start = clock.monotonic();
         }
+
         let is_fit = health.accepts_appends(CommitLogHealthSample::of(store), Instant::now())
             && EventLoopStall::of(broker).is_none()
             && clock.monotonic() - registration_grace_start < registration_grace
@@ -139,7 +140,9 @@ pub(super) async fn run(failover: &FailoverService) {
                 // The controller runs in the name servers, so the registration is probably failing
                 // too. That must not make this broker unfit, so start the grace period anew.
                 registration_grace_start = clock.monotonic();
-                if clock.monotonic() - last_response_at > QUIET_OUTAGE
+
+                let is_long_outage = clock.monotonic() - last_response_at > QUIET_OUTAGE;
+                if is_long_outage
                     && log_throttle.record_failure(Instant::now(), &reason.to_string())
                 {
                     tracing::warn!(%reason, "no master can be elected without the controller");

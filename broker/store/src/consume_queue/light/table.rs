@@ -202,9 +202,11 @@ impl LightQueueIndex {
         (heads.dispatched_until, journal_end)
     }
 
-    /// Writes a new table to a temporary file, syncs that file, and renames it over the old table.
-    /// Returns which part of the journal the new table covers. [`Self::save`] explains the journal
-    /// positions.
+    /// Replaces the *table*, the file with the saved state (*head*) of each light queue. Writes the
+    /// new table to a temporary file, syncs that file, and renames it over the old table.
+    ///
+    /// Returns which part of the *journal*, the list of all changes of the light queues, the new
+    /// table covers. [`Self::save`] explains the journal positions.
     fn replace_table(
         &self,
         log_point: CommitLogPoint,
@@ -215,13 +217,15 @@ impl LightQueueIndex {
         let journal = &self.journal;
         let new_table_path = journal.dir.join(NEW_TABLE);
 
-        // Write out the journal's buffered entries first.
+        // Write out the journal's buffered entries, and then write the heads to the new file.
         journal.write()?;
         let file =
             create_empty(&*journal.disk, &new_table_path).map_err(journal.error("create"))?;
         let heads_len = self.write_heads(&file)?;
 
-        // End the table with an entry that says which part of the journal it covers.
+        // End the table with an entry that says which part of the journal it covers. The queues may
+        // have changed while the heads were written, so the journal entries of that time are only
+        // partly included.
         let (_, journal_end_after) = self.log_point_and_journal_end(truncated_journal_end);
         let coverage = SnapshotCoverage {
             fully_included_until: journal_end_before,

@@ -196,25 +196,32 @@ impl SafetyGate<'_> {
             return StepRisk::LastCopy.block_for_now(format!("{master_name} is ready"));
         }
 
-        // Finally, choose the slaves that must have caught up with the master. The master has the
-        // ordinal 0, and the slaves have the ordinals from 1.
+        check_have_caught_up(group, &self.slaves_that_must_catch_up(group.group))
+    }
+
+    /// Returns the ordinals of the slaves that must have caught up with the master (ordinal 0)
+    /// before a group with fixed roles shrinks.
+    fn slaves_that_must_catch_up(&self, group: i32) -> Vec<i32> {
+        let cluster = self.cluster;
         let desired_size = cluster.broker.replicas_per_group;
-        let slaves_to_check = if desired_size == 1 {
-            // No slave remains, so the master must have every message. A ready slave follows the
-            // master, and so has nothing that the master lacks. But a slave that runs without being
-            // ready may have the only copy of some messages. So check those slaves, unless they are
-            // marked as ignored.
-            let runs_without_following = |ordinal: &i32| {
-                let pod = observed.pod(&names::broker_pod(&cluster.name, group.group, *ordinal));
-                pod.is_some_and(|pod| pod.server.is_some() && !pod.ready && !pod.ignored)
-            };
-            let removed_slaves = 1..cluster.broker.replicas(group.group);
-            Vec::from_iter(removed_slaves.filter(runs_without_following))
-        } else {
-            // Some slaves remain. It is enough that these have every message.
-            Vec::from_iter(1..desired_size)
+
+        // If some slaves remain, it is enough that these have every message.
+        if desired_size != 1 {
+            return Vec::from_iter(1..desired_size);
+        }
+
+        // No slave remains, so the master must have every message. A ready slave follows the
+        // master, and so has nothing that the master lacks. But a slave that runs without being
+        // ready may have the only copy of some messages. So check those slaves, unless they are
+        // marked as ignored.
+        let runs_without_following = |ordinal: &i32| {
+            let pod = self
+                .observed
+                .pod(&names::broker_pod(&cluster.name, group, *ordinal));
+            pod.is_some_and(|pod| pod.server.is_some() && !pod.ready && !pod.ignored)
         };
-        check_have_caught_up(group, &slaves_to_check)
+        let removed_slaves = 1..cluster.broker.replicas(group);
+        Vec::from_iter(removed_slaves.filter(runs_without_following))
     }
 
     /// Checks that a broker may get the fixed role of a slave while failover is being turned off.
