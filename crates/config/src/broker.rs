@@ -165,7 +165,7 @@ keys! {
     AtStart "timerRocksDBEnable" timer_rocksdb_enable: bool = false, "Set this if Apache's broker kept its timer messages in RocksDB. This broker cannot read RocksDB. With this key, it uses the CommitLog and the key index instead to find out which timer messages have been delivered. See docs/migration.md.";
     Dynamic "timerMaxDelaySec" timer_max_delay_sec: i32 = 259_200 => 0..=MAX_I32, unit: "seconds", "The maximum delay of a timer message, in seconds.";
     Dynamic "recallMessageEnable" recall_message_enable: bool = false, "Allows producers to recall a timer message until it is due.";
-    AtStart "timerRollWindowSlot" timer_roll_window_slot: i32 = 172_800 => 2..=604_740, unit: "slots", "The length of the roll window of Apache's timer wheel, in slots. This key affects only the timer files that are written for Apache's broker.";
+    AtStart "timerRollWindowSlot" timer_roll_window_slot: i32 = 172_800 => 2..=604_740, unit: "slots", "Apache's timer wheel schedules a message at most this many slots ahead. A message that is due later is put into an earlier slot, and rolled forward from there. This key affects only the timer files that are written for Apache's broker.";
     AtStart "mappedFileSizeTimerLog" mapped_file_size_timer_log: i32 = 104_857_600 => 1_040..=MAX_I32, unit: "bytes", "The size of a timer log file, in bytes. It affects only the timer files that are written for Apache's broker.";
 
     AtStart "haMasterAddress" ha_master_address: String = String::new(), "On a slave, the replication address of its master, as `host:haListenPort`. If it is empty, the slave gets the address from the name servers.";

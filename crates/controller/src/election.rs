@@ -1033,7 +1033,8 @@ impl<'a> BrokerGroupElectionView<'a> {
             ));
         }
 
-        // Without a current state, the group still waits for its first election.
+        // Without a current state (none is committed, or it is outdated), the election counts as a
+        // first election, which needs all members.
         let Some(state) = self.current_state() else {
             return Some(format!(
                 "the first election needs all members, and lacks the report of {missing_members}: start them all, {last_resort}"

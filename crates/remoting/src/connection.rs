@@ -1054,9 +1054,10 @@ pub(crate) async fn run<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin>(
     config: &ServerConfig,
     service: &S,
 ) {
+    service.opened(connection);
+
     // The guard holds the service's state for this connection. When it is dropped, it tells the
     // service that the connection has closed.
-    service.opened(connection);
     let mut close_guard = ConnectionCloseGuard {
         connection,
         service,

@@ -126,7 +126,7 @@ async fn apply_kind(
     topics::place_ordered_topics(placements, declarations, &mut brokers, &rebalanced);
     let plan = topics::plan(kind, declarations, &brokers, removals);
 
-    // Delete first. `masters` holds a `Result` for each group, which `flat_map` unwraps.
+    // Delete first. Every entry of `masters` is `Ok`, so `flat_map` yields its address.
     for deletion in &plan.deletions {
         let addresses = deletion.brokers.iter().flat_map(|name| &masters[&**name]);
         for address in addresses {

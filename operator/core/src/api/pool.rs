@@ -71,9 +71,9 @@ pub struct PoolStorageSpec {
         regex(pattern = r"^[0-9]{1,15}(\.[0-9]{1,3})?(Ki|Mi|Gi|Ti|Pi|Ei|k|M|G|T|P|E)?$")
     )]
     pub size: Option<String>,
-    /// The storage class of the volumes. If you change the class, the brokers get new volumes, one
-    /// broker at a time, and copy all data from their masters. Such a change requires either mode
-    /// dledger or `spec.broker.failover`.
+    /// The storage class of the volumes. If existing volumes have a different class, their brokers
+    /// get new volumes, one broker at a time, and copy all data from their masters. Such a change
+    /// requires either mode dledger or `spec.broker.failover`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 253))]
     pub storage_class_name: Option<String>,

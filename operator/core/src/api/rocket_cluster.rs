@@ -185,7 +185,7 @@ pub struct RocketClusterSpec {
     #[serde(default)]
     pub hibernated: bool,
     /// Controls when this cluster adopts the pod settings and default images of a new operator
-    /// version. Your own changes to the cluster's spec are always applied immediately.
+    /// version. These settings do not delay your own changes to the cluster's spec.
     #[serde(default)]
     pub updates: ClusterUpdatesSpec,
 }

@@ -46,7 +46,7 @@ pub struct SecuritySpec {
 pub struct AuthenticationSpec {
     /// With Enforcing (the default), brokers reject requests that are not authenticated or that
     /// lack the required permission. With Permissive, users are created, but brokers do not reject
-    /// any requests.
+    /// such requests yet.
     #[serde(default)]
     pub mode: SecurityEnforcementMode,
 }
