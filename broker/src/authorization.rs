@@ -86,8 +86,8 @@ impl Authorizer {
         is_on.then(|| Self::new(broker))
     }
 
-    /// Returns an authorizer if the broker has users and credentials of its own, but does not
-    /// enforce access control yet.
+    /// Returns an authorizer while access control is prepared but not enforced yet. That is the
+    /// case if access control is off, but the broker already has credentials for its own requests.
     pub(crate) fn while_permissive(broker: &BrokerState) -> Option<Self> {
         let is_permissive =
             broker.node.settings.inner_client_credentials.is_some() && Self::of(broker).is_none();
@@ -320,11 +320,12 @@ impl Authorizer {
         let is_user_name_trusted = match unused_signature_check {
             // `authorize` has checked the signature.
             None => is_signature_valid,
-            // The request is exempt. With `plain_acl.yml`, a whitelisted address is trusted to name
-            // its own account.
+            // A whitelist has exempted the request from the signature check. With `plain_acl.yml`,
+            // the user name in such a request is trusted without a signature.
             Some(_) if self.uses_plain_acl() => true,
-            // The request is exempt. With RocketMQ 5.3's ACL, its user name is trusted only if its
-            // signature is valid.
+            // A whitelist has exempted the request from the signature check. With RocketMQ 5.3's
+            // ACL, the user name in such a request is trusted only if the signature is valid
+            // anyway.
             Some(is_signed) => self.metadata.users.authenticate(user, is_signed).is_ok(),
         };
 
@@ -579,9 +580,11 @@ impl Principal {
         self.user().filter(|_| !self.is_administrator())
     }
 
-    /// Whether this principal is a super user (a broker is one) or an administrator of
-    /// `plain_acl.yml`. Returns false without access control. The result is cached, so it must not
-    /// be used to authorize a request.
+    /// Whether this principal is a super user or an administrator of `plain_acl.yml`. Brokers are
+    /// super users. Returns false without access control.
+    ///
+    /// The result is cached, and does not reflect later changes of the account. So it must not be
+    /// used to authorize a request.
     #[inline]
     pub(crate) fn is_administrator(&self) -> bool {
         let Some(identity) = &self.identity else {
@@ -797,8 +800,9 @@ impl Principal {
         let is_waiting = WAITING_TOPICS.contains(&&*record.topic_str());
         let is_consumer = actions == AclActionSet::SUB;
 
-        // A consumer may read a waiting message only with permission for the internal topic itself.
-        // In all other cases, permission for a light queue of the record is enough.
+        // Permission for any light queue that contains the record normally allows the read. The
+        // exception is a consumer that asks for a waiting message: it needs permission for the
+        // internal topic in which the message waits.
         let needs_internal_topic = is_waiting && is_consumer;
         if !needs_internal_topic && self.may_use_a_light_queue_of(&record, code, actions) {
             return Ok(Some(bytes));

@@ -22,8 +22,8 @@ const MAX_ENTRIES: i64 = 1_000_000;
 /// Limits the scan for one backlog to a fraction of the remaining [`MAX_ENTRIES`] budget: with 50,
 /// to one fiftieth. This leaves part of the budget for the other backlogs.
 const REMAINDER_DIVISOR: i64 = 50;
-/// The scan for a backlog may always read this many ConsumeQueue entries. That takes no longer than
-/// reading a single entry.
+/// The scan for a backlog may read this many ConsumeQueue entries even if the shared budget is used
+/// up. Reading so few entries takes no longer than reading a single one.
 const MIN_ENTRIES_PER_BACKLOG: i64 = 64;
 
 /// The messages in a range of queue offsets that match a group's filter.

@@ -844,8 +844,9 @@ pub(crate) fn export_metadata(settings: BrokerSettings) -> Result<(), BrokerStar
     result
 }
 
-/// Starts the background services. If the broker is already master, because it need not ask other
-/// members of its group, it first completes taking on that role.
+/// Starts the background services. A broker that need not ask the other members of its group starts
+/// with the master role already set. For such a broker, this function first does the preparations
+/// that a new master needs.
 pub(crate) fn start_background_services(
     state: &Arc<BrokerState>,
     services: &BackgroundServices,
@@ -1113,8 +1114,9 @@ fn load_metadata(
         Arc::clone(clock),
     )?;
 
-    // With a memory limit, the offset table counts its blocks of queues. For that it needs each
-    // topic's number of queues.
+    // With a memory limit, the offsets of a topic with many queues count as several entries of the
+    // offset table, one for each block of queues. So the offset table needs to know each topic's
+    // number of queues.
     let shared_topics = Arc::new(topics);
     if settings.memory_limit_bytes.is_some() {
         offsets.count_queue_blocks_of(Arc::clone(&shared_topics));
@@ -1182,9 +1184,10 @@ fn load_state_log(
     let settings = &state.node.settings;
 
     if files_overrule_state_log(settings)? {
-        // The tables from the files are newer than the log. But the log may have newer values for
-        // the other state, such as the offsets, so apply the records now. This leaves the tables
-        // unchanged, because the log gets access to the tables only in `include_metadata` below.
+        // The metadata tables from the files are newer than the log. But the log may have newer
+        // values for the other state, such as the offsets, so apply its records now. The records
+        // cannot change the tables yet, because the log gets access to the tables only in
+        // `include_metadata` below.
         apply_state_records(log, on_damage)?;
 
         // *Detach* the state from the log: the state is then no longer derived from the existing
@@ -1208,9 +1211,9 @@ fn load_state_log(
     apply_state_records(log, on_damage)?;
 
     if !log.is_attached() {
-        // A detached state cannot be rebuilt from the log, so save the offsets now. The offsets
-        // file also records the current end of the log. A later start uses this position to tell
-        // which state records are newer than the file.
+        // While the state is *detached*, it cannot be rebuilt from the state log, so save the
+        // offsets to their file now. That file also records the current end of the log. A later
+        // start uses this position to tell which state records are newer than the file.
         state
             .metadata
             .offsets

@@ -73,9 +73,11 @@ impl ConnectionShares {
         self.try_take_without_cap(principal.user_name()?)
     }
 
-    /// Takes one connection from the share of `user`, for a link to another broker group. Returns
-    /// `None` if there is no room. A link is optional, so it is refused once the user holds half of
-    /// the connections that the memory limit allows. The other half is kept for clients.
+    /// Takes one connection from the share of `user` for a *link*, which is a connection to another
+    /// broker group. Returns `None` if there is no room.
+    ///
+    /// Links are optional. So a link is refused once the user holds half of the connections that
+    /// the memory limit allows, and the other half is kept for the user's clients.
     pub(crate) fn try_take_for_link(&self, user: &Arc<str>) -> Option<SharePermit> {
         if self.user_cap == usize::MAX {
             return Some(self.protected.empty_permit(Some(user)));
@@ -129,7 +131,9 @@ impl ConnectionShares {
         let permit = if connection.uses_reserved_slot() {
             None
         } else if connection.is_identified() {
-            // The peer is another broker, which limits the links of each user itself.
+            // The connection is already protected, so the peer is another broker that forwards this
+            // user's requests. That broker limits each user's links itself, so the cap from the
+            // memory limit is not applied again here.
             let user = principal.user_name();
             user.and_then(|user| self.try_take_without_cap(user))
         } else {
@@ -141,8 +145,9 @@ impl ConnectionShares {
             return true;
         }
 
-        // The connection did not fit. It may stay open only if its request had no user, or if it is
-        // unprotected (not *identified*), so that the broker can close it later to make room.
+        // The connection does not fit into a share. An unprotected (not *identified*) connection
+        // may stay open, because the broker can close it later to make room. A protected connection
+        // would bypass the share, so it may stay open only if its request had no user.
         *claim = ConnectionClaim::OverShare;
         principal.user().is_none() || !connection.is_identified()
     }

@@ -1410,7 +1410,8 @@ impl Registration {
             (true, VersionCheck::KeepaliveIfCurrent) => {
                 call(client, address, self.keepalive_request(), timeout).await?
             }
-            // Nothing is sent, so nothing is learned about ordered topics or the master.
+            // The name server has the current topics, so no registration is sent. Without a
+            // response, there is no news about the ordered topics or the master.
             (true, _) => {
                 return Ok(RegistrationResponse {
                     connection,

@@ -104,7 +104,8 @@ async fn force_rebalance(broker: &Arc<BrokerState>) {
     tokio::time::sleep(FIRST_PULL_TIMEOUT).await;
     let pulling_groups = rebalances.take_pulling_groups();
 
-    // Revoke the queues of the other groups by hiding their members, where that is safe.
+    // The remaining groups have not pulled. Where it is safe, make their consumers give up their
+    // queues, by hiding the group's members from the member list.
     let mut revoked_groups = Vec::new();
     for (name, group) in broker.clients.consumers.all() {
         if !pulling_groups.contains(&*name) && may_rebalance(broker, &name, &group).await {
@@ -164,8 +165,9 @@ async fn may_rebalance(broker: &BrokerState, group_name: &str, group: &ConsumerG
         return false;
     }
 
-    // A group that holds queue locks consumes in order. Such a consumer does not give up a queue
-    // while it is handling a message, but only at some later rebalance.
+    // Do not force a rebalance of a group that consumes in order, which is a group that holds queue
+    // locks. While an ordered consumer is handling a message, it does not give up the queue at
+    // once, but only at some later rebalance.
     if clients
         .locks
         .is_locked(group_name, broker.node.clock.monotonic())

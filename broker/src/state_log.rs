@@ -94,8 +94,9 @@ pub(crate) fn tick(state: &BrokerState) {
     let state_log = &state.state_log;
     state_log.tick();
 
-    // Clear the mark that the log may have lost its tail, if the mark is no longer needed. A slave
-    // with a fixed role keeps the mark, because it may lack the tail at any time.
+    // The store has a *lost-tail mark* if the end of its log may have been lost. Clear that mark
+    // once it is no longer needed. A slave with a fixed role always keeps the mark, because at any
+    // time it may lack the last messages of its master.
     if state_log.is_writer() || state.node.elects_master() {
         state_log.settle_lost_tail();
     }

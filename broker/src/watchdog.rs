@@ -17,8 +17,8 @@ use broker_core::service::{NextStep, Service, ServiceWakeupSignal};
 use broker_raft::member::stall_timeout;
 use store::{FlushDiskType, LogProgress, LogStall};
 
-/// The interval of the checks. If a disk write hangs on the event loop, the other connections are
-/// blocked for at most this long.
+/// The interval of the watchdog's checks. Each check also wakes another worker of the event loop.
+/// So if one worker hangs in a disk write, the other connections are blocked for at most this long.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The minimum time without progress after which a log counts as stalled, even if the election
 /// timeout is short. Producers wait this long by default, so a disk that responds within this time
@@ -214,9 +214,9 @@ impl LogStallDetector {
             .sync
             .is_some_and(|timeout| self.sync_wait >= timeout);
 
-        // A stall that the disk does not explain points to a deadlock. The disk may be the cause
-        // only if it is busy in both samples. An operation that is seen only once is background
-        // work that has completed.
+        // A stall that the disk does not explain points to a deadlock. The disk counts as a
+        // possible cause only if it is busy in both samples. If it is busy in only one sample, that
+        // was background work, not a hanging operation.
         let may_disk_hang = previous.is_disk_busy && current.is_disk_busy;
         extend_or_reset(
             &mut self.unexplained_wait,

@@ -100,8 +100,8 @@ async fn build_within_budget(
             return Some(response);
         }
 
-        // If an earlier attempt has waited for a reservation, serve the listing even if it has
-        // outgrown that reservation.
+        // If an earlier attempt has already waited for memory, do not wait again. Serve the listing
+        // even if it is now larger than the memory that was reserved.
         let has_waited = reservation.bytes() > 0;
         if has_waited || reservation.try_grow_to(bytes) {
             reservation.resize(bytes);

@@ -151,9 +151,10 @@ impl RemotingService for NamesrvRequestProcessor {
         }
     }
 
-    /// Only a registered broker may keep a connection slot that is reserved for servers. An
-    /// administration tool is served on such a slot too, but its connection can be evicted, so that
-    /// tools cannot use up the reserved slots.
+    /// Whether the connection may keep its connection slot. Some slots are reserved for servers,
+    /// and only a registered broker may keep one of those. An administration tool can be served on
+    /// a reserved slot too, but its connection can be evicted, so that tools cannot use up these
+    /// slots.
     fn may_keep_slot(&self, connection: &Connection, local: &NamesrvConnectionState) -> bool {
         local.has_registered_broker || !connection.uses_reserved_slot()
     }
@@ -562,7 +563,8 @@ impl NamesrvRequestProcessor {
     }
 
     fn query_data_version(&self, command: &RemotingCommand) -> RemotingCommand {
-        // A version that cannot be decoded counts as changed, so the broker registers again.
+        // If the broker's data version cannot be decoded, report it as changed, which makes the
+        // broker register again.
         let broker_version = command.json::<DataVersion>();
         let stored_version = {
             let routes = self.state.routes.read();
@@ -587,7 +589,7 @@ impl NamesrvRequestProcessor {
         let cluster = text(command, "clusterName").unwrap_or_default();
         let name = text(command, "brokerName").unwrap_or_default();
 
-        // The response repeats both names.
+        // Limit the length of both names, because the response repeats them.
         if cluster.len().max(name.len()) > MAX_NAME_BYTES {
             let text = format!("clusterName and brokerName may have {MAX_NAME_BYTES} bytes");
             return RemotingCommand::error(response::INVALID_PARAMETER, text);
@@ -775,8 +777,8 @@ impl NamesrvRequestProcessor {
 /// Returns an upper bound on the memory needed to decode the body of `request`, in bytes.
 fn decoding_bytes(request: &RemotingRequestView<'_>) -> usize {
     if READ_ONLY.contains(&request.header.code) {
-        // Read-only requests need no certificate. Their bodies are ignored, so they need no memory
-        // for decoding.
+        // The body of a read-only request is ignored, so it needs no memory for decoding. These are
+        // also the requests that clients may send without a certificate.
         return 0;
     }
 

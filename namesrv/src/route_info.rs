@@ -386,7 +386,8 @@ impl RouteInfoManager {
             .member_addr(&registration.broker_name, registration.broker_id)
             .is_some();
 
-        // A registration with a single topic is incremental.
+        // A registration with a single topic is incremental. It cannot be applied to an unknown
+        // broker, which must first register its complete topic table.
         if !is_known_id && registration.topics.len() == 1 {
             return Err(RegistrationError::FullRegistrationRequired);
         }
@@ -523,8 +524,8 @@ impl RouteInfoManager {
     }
 
     /// Records whether a broker group is expected to stay registered, judging by its master's full
-    /// registration. A group with a writable topic is expected to stay. A read-only group may be
-    /// about to be removed.
+    /// registration. A group with a writable topic is expected to stay. A read-only group is not,
+    /// because a group is made read-only before it is removed on purpose.
     fn update_expected_groups(&mut self, registration: &BrokerRegistration) {
         let limit = self.broker_groups.len() + MAX_MISSING_BROKER_GROUPS;
         let is_read_only = registration
@@ -552,8 +553,8 @@ impl RouteInfoManager {
             .filter(|timeout| *timeout > 0)
             .unwrap_or(DEFAULT_BROKER_EXPIRED_MS);
 
-        // Connection ids grow over time. Keep the newest connection, even if this registration has
-        // arrived on an older one.
+        // Keep the broker's newest connection, which has the highest id. This registration may be a
+        // late request on an older connection that the broker has already abandoned.
         let newest_connection = match self.live_brokers.get(&key) {
             Some(previous) => previous.connection.max(registration.connection),
             None => registration.connection,

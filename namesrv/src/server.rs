@@ -291,10 +291,12 @@ fn build_server_config(
     let memory_limit = memory::cgroup::memory_limit();
     let mut memory = memory_limit.map_or(defaults.memory, MemoryBudget::within);
 
-    // If servers authenticate with certificates, producers and consumers count as anonymous
-    // clients, so raise the limit on such clients to what fits into the memory limit.
+    // With `checks_peers`, only peers with a certificate count as identified, and the number of
+    // other peers is limited. Producers and consumers need no certificate, so raise that limit to
+    // as many clients as fit into the memory limit.
     if tls.checks_peers() {
-        // If the administrator has changed `max_connections`, that limit applies alone.
+        // If the administrator has changed `max_connections`, respect that choice, and derive no
+        // further limit from the memory.
         let has_default_max_connections =
             config.max_connections == NamesrvConfig::default().max_connections;
         let memory_limit_for_clients = if has_default_max_connections {

@@ -253,8 +253,8 @@ pub async fn leader(client: Client, namespace: &str, name: &str) -> anyhow::Resu
         let spec = api.get_opt(name).await?.and_then(|lease| lease.spec);
         let holder = spec.as_ref().and_then(|spec| spec.holder_identity.clone());
 
-        // Remember the first spec of the Lease that has a holder. As soon as the spec differs from
-        // that one, the holder has renewed the Lease.
+        // Detect a renewal: remember the Lease's spec when it is first seen with a holder, and wait
+        // until the spec changes.
         if let Some(holder) = holder.filter(|holder| !holder.is_empty())
             && first_spec.get_or_insert_with(|| spec.clone()) != &spec
         {

@@ -252,8 +252,8 @@ impl remoting::http::HealthCheck for OperatorHealth {
         Ok(())
     }
 
-    // An operator replica also counts as ready while it is not the leader and waits for the leader
-    // Lease.
+    // Reports readiness regardless of leadership, so a standby replica that waits for the Lease is
+    // ready too.
     fn ready(&self) -> Result<(), HealthProbeFailure> {
         self.started()
     }

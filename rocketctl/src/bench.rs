@@ -130,7 +130,8 @@ impl CommonBenchArgs {
             None => None,
         };
 
-        // `BenchWorkload::sends` supplies the remaining fields, even if `kind` is not a send.
+        // `BenchWorkload::sends` only supplies defaults for the fields that are not set here, so it
+        // suits every `kind` of workload.
         Ok(BenchWorkload {
             kind,
             topic: self.topic.clone(),

@@ -11,7 +11,8 @@ pub(crate) enum MessageLoss {
     /// The messages stay stored, but consumers skip them. This is easy to cause by mistake, so a
     /// script that runs the command must pass `--yes`.
     Hidden,
-    /// The messages are deleted, which is the purpose of the command. A script needs no `--yes`.
+    /// The messages are deleted. A script needs no `--yes`, because it asks for the deletion
+    /// explicitly.
     Deleted,
 }
 
@@ -42,8 +43,9 @@ impl ConfirmArgs {
 
         let input = std::io::stdin();
 
-        // Without a terminal, the caller is a script and cannot answer a prompt. A script may
-        // delete messages, but needs `--yes` to make consumers skip messages.
+        // Without a terminal, the caller is a script and cannot answer a prompt. A deletion
+        // proceeds, because it is the purpose of the command. Making consumers skip messages is
+        // easy to do by mistake, so a script must pass `--yes` for that.
         if !input.is_terminal() {
             ensure!(
                 loss == MessageLoss::Deleted,

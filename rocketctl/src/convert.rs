@@ -595,7 +595,8 @@ fn read_broker_sets<'a>(
         let files = config_files(volumes, objects, &mut old.warnings);
         let property = |key: &str| find_property(&files, key);
 
-        // Detect how the masters are elected. One StatefulSet decides this for the whole cluster.
+        // Detect how the masters are elected. If any StatefulSet enables DLedger or controller
+        // mode, that mode is assumed for the whole cluster.
         for (key, election) in [
             ("enableDLegerCommitLog", MasterElectionBackend::DLedger),
             ("enableControllerMode", MasterElectionBackend::Controller),

@@ -144,9 +144,9 @@ impl GlobalArgs {
         let options = self.tls_options()?;
         let (settings, warnings) = tls::TlsSettings::read(self.tls_config.as_deref(), &options)?;
 
-        // Only `connects_with_tls` decides whether this client uses TLS. A server may share the
-        // settings file with this client. If the file requires TLS for that server, this does not
-        // turn on TLS for the client.
+        // This client may share its settings file with a server, and the file may require TLS for
+        // that server. Such a requirement does not turn on TLS for the client. Only
+        // `connects_with_tls` does.
         if !settings.connects_with_tls {
             return Ok(None);
         }

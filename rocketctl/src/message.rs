@@ -184,7 +184,8 @@ async fn message_group_queue(
         Err(error) => match error.code() {
             // RocketMQ 4 does not support the query for the topic's settings.
             Some(response_code::REQUEST_CODE_NOT_SUPPORTED) => {}
-            // The user may send to the topic, but not read its settings.
+            // The user lacks the permission to read the topic's settings, but may still be allowed
+            // to send to the topic.
             Some(response_code::NO_PERMISSION) => {
                 eprintln!(
                     "warning: gRPC clients may use another queue for this message group: {error}"
@@ -426,7 +427,7 @@ impl CliProducer<'_> {
 
         let (start, max_attempts) = match &self.pinned_queue {
             Some(pinned) => (self.index_of_pinned_queue(pinned)?, 1),
-            // `failover_queues` yields only a few queues, so no further limit is needed.
+            // Do not limit the attempts here, because `failover_queues` yields only a few queues.
             None => (start, usize::MAX),
         };
 

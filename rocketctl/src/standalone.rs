@@ -374,7 +374,8 @@ fn group_update(broker: &Broker, requested: &SubscriptionGroupConfig) -> Subscri
     };
     group.consume_message_orderly |= requested.consume_message_orderly;
 
-    // The broker expects the attributes as a list of changes.
+    // A request to the broker carries changes to the attributes (`+key`, `-key`), not the full set.
+    // So replace the attributes by their difference from the old ones.
     let old_attributes = group.attributes.clone();
     group.attributes.extend(requested.attributes.clone());
     group.attributes = attribute_patch(&old_attributes, &group.attributes);

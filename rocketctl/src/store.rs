@@ -181,7 +181,8 @@ fn dledger_paths(properties: &Properties, member_id: &str) -> JavaDLedgerPaths {
     let mut paths = JavaDLedgerPaths::new(&store_root(properties), member_id);
     if let Some(list) = value("storePathDLedgerCommitLog") {
         paths.data_dirs = split_dirs(list);
-        // Java's DLedger uses the read-only directories only if there are several writable ones.
+        // Like Java's DLedger, ignore `readOnlyCommitLogStorePaths` unless
+        // `storePathDLedgerCommitLog` lists several directories.
         if paths.data_dirs.len() >= 2
             && let Some(read_only_list) = value("readOnlyCommitLogStorePaths")
         {

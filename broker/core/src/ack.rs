@@ -47,9 +47,11 @@ pub enum SendAckLevel {
     Replicated,
     /// The message is flushed to disk, and enough slaves have it.
     FlushedReplicated,
-    /// The message is in the page cache, and enough slaves have it. An elected asynchronous master
-    /// does not wait for slaves while it holds a lease. Unlike with `Replicated`, the message may
-    /// not be visible to consumers yet.
+    /// The message is in the page cache, and enough slaves have it. Unlike with `Replicated`, the
+    /// message may not be visible to consumers yet.
+    ///
+    /// An elected asynchronous master uses this level. While that master holds a lease, the whole
+    /// log counts as replicated, so the response does not wait for any slave.
     Written,
 }
 
@@ -379,8 +381,8 @@ struct EndedEpoch {
 impl EndedEpoch {
     /// Whether the records of `ack` were committed in this epoch, as durably as `level` requires.
     ///
-    /// If `ack.end_phy_offset` is 0, the request wrote no records. Such a request never counts as
-    /// committed, because its result may be stale.
+    /// Returns false for a request that wrote no records (`ack.end_phy_offset` is 0). Such a
+    /// request may have been answered from stale state, and no committed record proves otherwise.
     fn has_committed(&self, level: SendAckLevel, ack: &SendAck) -> bool {
         let reached = level.durable_offset(&self.watermarks, self.replicated_offset);
         let committed_offset = reached.min(self.watermarks.confirm);

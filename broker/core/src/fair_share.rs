@@ -2,32 +2,35 @@
 
 use config::broker::BrokerConfig;
 
-/// A connection. Its size includes the buffers that a client can fill outside the memory budget:
-/// unfinished TLS records, frames or HTTP/2 header blocks.
+/// The memory for connections. The size of an entry includes the buffers that a client can fill
+/// outside the memory budget: unfinished TLS records, frames or HTTP/2 header blocks.
 pub(crate) const CONNECTIONS: MemoryPart = MemoryPart::new(64, 100 << 10);
-/// A waiting pull with a long group name and a small filter.
+/// The memory for waiting pulls. The size of an entry assumes a long group name and a small filter.
 pub(crate) const WAITING_PULLS: MemoryPart = MemoryPart::new(40, 2 << 10);
-/// A waiting pop, including its task or its gRPC call.
+/// The memory for waiting pops. The size of an entry includes the pop's task or gRPC call.
 pub(crate) const WAITING_POPS: MemoryPart = MemoryPart::new(32, 8 << 10);
-/// An unacknowledged batch of popped messages.
+/// The memory for unacknowledged batches of popped messages.
 pub(crate) const POP_BATCHES: MemoryPart = MemoryPart::new(18, 100);
-/// An open transaction.
+/// The memory for open transactions.
 pub(crate) const TRANSACTIONS: MemoryPart = MemoryPart::new(6, 120);
-/// A client that consumes lite topics and has a long client id.
+/// The memory for clients that consume lite topics. The size of an entry assumes a long client id.
 pub(crate) const LITE_CLIENTS: MemoryPart = MemoryPart::new(6, 2 << 10);
-/// A subscription to a lite topic that has no other subscriber.
+/// The memory for subscriptions to lite topics. The size of an entry assumes that its topic has no
+/// other subscriber.
 pub(crate) const LITE_SUBSCRIPTIONS: MemoryPart = MemoryPart::new(18, 1 << 10);
-/// The registrations of clients, which are counted in bytes.
+/// The memory for the registrations of clients. The entry size is 1, so the capacity is in bytes.
 const REGISTRATIONS: MemoryPart = MemoryPart::new(12, 1);
-/// The subscriptions of consumer groups, which are counted in bytes.
+/// The memory for the subscriptions of consumer groups. The entry size is 1, so the capacity is in
+/// bytes.
 const SUBSCRIPTIONS: MemoryPart = MemoryPart::new(12, 1);
-/// Queue locks, which are counted in bytes.
+/// The memory for queue locks. The entry size is 1, so the capacity is in bytes.
 const QUEUE_LOCKS: MemoryPart = MemoryPart::new(9, 1);
 
 /// The part of the process's memory limit that one kind of entry may take.
 ///
-/// One user can fill all parts at once. The test `all_shares_of_one_user_fit_into_the_memory_limit`
-/// adds them up, so a part can grow only if another one shrinks.
+/// One user can fill all parts at once, so their sum must fit into the memory limit. The test
+/// `all_shares_of_one_user_fit_into_the_memory_limit` checks this. To enlarge one part, shrink
+/// another.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MemoryPart {
     mib_per_gib: u64,
@@ -55,16 +58,17 @@ impl MemoryPart {
     }
 }
 
-/// Upper bounds on one user's shares, which follow from the process's memory limit. The bounds on
-/// connections, waiting requests and transactions apply only to ordinary users.
+/// Upper bounds on how much one user may hold of each shared resource. The bounds are derived from
+/// the process's memory limit. Those on connections, waiting requests and transactions apply only
+/// to ordinary users.
 ///
-/// A bound is `usize::MAX` if the process has no memory limit, or if the configuration key of the
-/// shared limit does not have its default value.
+/// All bounds are `usize::MAX` if the process has no memory limit. An explicit setting also lifts a
+/// bound: for example, `connections` is `usize::MAX` if `maxConnections` differs from its default.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UserCaps {
-    /// The number of connections that are protected from eviction. On a broker that is not the
-    /// master, this number also limits the connections to the master that forward the user's
-    /// requests.
+    /// How many of the user's connections are protected from being closed to make room for new
+    /// ones. On a broker that is not the master, the same number also limits the connections on
+    /// which the broker forwards the user's requests to the master.
     pub connections: usize,
     /// The number of waiting pulls.
     pub waiting_pulls: usize,
@@ -92,7 +96,8 @@ impl UserCaps {
         let capacity = |part: MemoryPart| part.capacity(memory_limit);
         let defaults = BrokerConfig::default();
 
-        // A cap applies only while its configuration key, if it has one, is left at the default.
+        // An explicit setting overrides the cap: if a limit has a configuration key, its cap
+        // applies only while that key has its default value.
         Self {
             connections: if config.max_connections == defaults.max_connections {
                 capacity(CONNECTIONS)

@@ -43,7 +43,8 @@ const MAX_OFFERED_OFFSETS: usize = 10_000;
 /// The maximum number of queues in one `QueueEnds` row. The limit allows a long list of queues to
 /// be split across several records of the state log.
 const QUEUES_PER_ROW: usize = 32;
-/// Client ids that differ only after this many bytes count as one consumer.
+/// The maximum length of a client id in the fork table. Longer ids are truncated, so ids with the
+/// same beginning count as one consumer.
 const MAX_MEMBER_BYTES: usize = 256;
 
 /// Identifies a fork by its log position and its time. The position alone would not suffice:
@@ -121,8 +122,9 @@ pub enum Membership {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
 pub(crate) enum ForkRow {
-    /// A master has just created a fork. This row is logged only at that moment. Unlike the other
-    /// rows of a fork, it is not repeated in snapshots of the state log.
+    /// A master has just created a fork. This row is the *barrier* that marks the moment at which
+    /// the fork was created, so snapshots of the state log repeat the fork's other rows but not
+    /// this one.
     Created,
     /// Declares a fork. Later [`Self::QueueEnds`] rows give the end offsets of its queues. A queue
     /// that none of these rows lists was empty at the fork.
@@ -357,8 +359,9 @@ impl Tables {
         rebalance: Option<Rebalance>,
     ) -> usize {
         // Find the consumer's crossing in the state log. A broadcasting member has its own record
-        // there, and all other consumers use their group's record. Before its first heartbeat, a
-        // member is not known to broadcast, so it uses the group's record too.
+        // there, and all other consumers use their group's record. The broker learns that a member
+        // broadcasts only from its first heartbeat, so until then that member uses the group's
+        // record too.
         let logged_crossing = match (&consumer.membership, rebalance) {
             (Membership::Broadcasting(member), _) if self.can_track(member) => {
                 self.member_crossings.get(member).copied()
@@ -463,9 +466,9 @@ impl ForkTable {
             committed_offset.unwrap_or(0)
         };
         let end_offset = match rebalance {
-            // During a rebalance period, the commit may come from another member, so it does not
-            // prove that this consumer has crossed. The consumer may still read up to the committed
-            // offset.
+            // During a rebalance period, the committed offset may come from another member, so it
+            // does not prove that this consumer has crossed the fork. But the consumer is allowed
+            // to read up to the committed offset.
             Some(_) => end_offsets.next()?.max(trusted_commit),
             // Skip the forks that the committed offset has passed.
             None => end_offsets.find(|end| trusted_commit <= *end)?,
@@ -555,7 +558,8 @@ impl ForkTable {
         self.tables.lock().append(row, is_master);
     }
 
-    /// Whether the committed offset of this group may come from lost messages.
+    /// Whether this group's committed offset may have been committed after reading messages that
+    /// the log has since lost. Such an offset does not prove that the group has crossed a fork.
     pub fn is_commit_unproven(&self, group: &str, topic: &str, queue_id: i32) -> bool {
         if self.is_empty() {
             return false;

@@ -164,8 +164,8 @@ impl<'a> Leadership<'a> {
     }
 
     /// Changes the addresses that this broker has for its master. Does nothing if this broker is
-    /// the master. Also does nothing if this broker has a fixed role and has not started serving
-    /// yet.
+    /// the master itself. With fixed roles, it also does nothing while the role is still undecided,
+    /// because such a broker is not a slave.
     pub fn update_master(self, change: impl FnOnce(&mut MasterAddress)) {
         let node = &self.0.node;
         node.role.update(|role| match role.role {

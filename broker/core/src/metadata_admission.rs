@@ -124,11 +124,12 @@ impl BrokerState {
         Ok(())
     }
 
-    /// Checks that `user` has room for the retry topic that the broker may create later, when a
-    /// message that the group pops from `topic` is not acknowledged.
+    /// Checks that `user` has room for one more retry topic. The broker may create that topic
+    /// later, when the group fails to acknowledge a message that it has popped from `topic`.
     ///
-    /// Only light queues and retry topics are checked. For other topics, the user's share of the
-    /// offsets already limits the number of retry topics.
+    /// The check applies only if `topic` is a light queue or is itself a retry topic. Popping any
+    /// other topic uses the user's share of the offsets, which already limits the number of retry
+    /// topics.
     pub fn admit_pop_retry_topic(
         &self,
         user: Option<&str>,
@@ -387,8 +388,9 @@ impl BrokerState {
         }
     }
 
-    /// Gives up the room for retry topics that are no longer expected, and releases the charges for
-    /// retry and dead-letter topics that neither exist nor are expected.
+    /// Releases the charges for retry and dead-letter topics that neither exist nor are expected. A
+    /// pop retry topic is *expected* while it does not exist yet, but its group has an entry in the
+    /// lease table for the popped topic.
     fn release_group_topic_shares(&self) {
         let shares = &self.metadata.shares;
         shares.expected_retry_topics.lock().retain(|pair| {

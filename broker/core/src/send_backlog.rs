@@ -17,12 +17,14 @@ use crate::fair_share::user_share;
 /// this limit, new messages are rejected with SYSTEM_BUSY.
 pub const MAX_UNCOMMITTED_BYTES: u64 = 128 * 1024 * 1024;
 
-/// A user's further messages wait while this many of its counted bytes are not replicated. The log
-/// is replicated in order, so these bytes delay the messages of all other users.
+/// Once a user has this many counted bytes that are not replicated yet, the user's further messages
+/// must wait. The log is replicated in order, so one user's unreplicated bytes delay the messages
+/// of all other users.
 pub const PACING_BYTES: usize = 4 * 1024 * 1024;
 
-/// A [`SendRun`] takes no more messages once it has this part of the limit. This bounds the number
-/// of runs, and the error that comes from counting a run until its last message is durable.
+/// A [`SendRun`] takes no more messages once its size reaches the backlog's limit divided by this
+/// number. This bounds the number of runs. It also bounds how much a user's bytes are
+/// overestimated, because a run counts in full until its last message is durable.
 const RUNS_PER_LIMIT: usize = 32;
 /// A [`SendRun`] also ends at this size. A run counts in full until its last message is durable, so
 /// it must be small compared with [`PACING_BYTES`].
@@ -52,7 +54,7 @@ pub struct SendRun {
     pub level: SendAckLevel,
     /// The log position at which the last message ends.
     pub end_phy_offset: u64,
-    /// What the messages add to the backlog.
+    /// The number of bytes that the messages add to the backlog.
     pub bytes: usize,
 }
 
@@ -87,8 +89,9 @@ impl BacklogShares {
         };
         runs.retain(|run| run.end_phy_offset > durable_offset(run.level));
 
-        // A message can leave the backlog without becoming durable, after a timeout or a failover.
-        // So the runs can add up to more than the whole backlog.
+        // The runs can add up to more than the whole backlog, so cap their sum. The reason is that
+        // a run counts until it is durable, but a timeout or a failover removes messages from the
+        // backlog earlier.
         let run_bytes: usize = runs.iter().map(|run| run.bytes).sum();
         run_bytes.min(size.bytes)
     }

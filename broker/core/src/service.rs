@@ -34,15 +34,15 @@ pub trait Service: Send {
 /// unless the service has returned [`Self::Retry`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NextStep {
-    /// At once.
+    /// Run the next step at once.
     Again,
-    /// At this wall-clock time, in milliseconds since 1970.
+    /// Run the next step at this wall-clock time, in milliseconds since 1970.
     At(i64),
-    /// After this delay.
+    /// Run the next step after this delay.
     After(Duration),
     /// The step has failed, and is retried after this delay.
     Retry(Duration),
-    /// When the service is woken.
+    /// Run the next step only when the service is woken.
     Idle,
 }
 

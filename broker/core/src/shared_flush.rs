@@ -11,8 +11,9 @@ use tokio::sync::oneshot;
 pub(crate) struct SharedFlush<T> {
     /// The waiters of the flush that has not begun yet.
     waiters: Mutex<Vec<oneshot::Sender<T>>>,
-    /// Held during a flush, so that at most one other thread waits for its turn. Lock order: take
-    /// this lock before [`Self::waiters`].
+    /// Held during a flush, so that flushes run one at a time. At most one other thread waits for
+    /// this lock: the one that will run the next flush. Lock order: take this lock before
+    /// [`Self::waiters`].
     turn: Mutex<()>,
 }
 

@@ -91,7 +91,7 @@ pub struct CommitLogEndSnapshot {
 /// The durability that a change of topics, groups or users must reach before the broker responds.
 #[derive(Clone, Copy, Debug)]
 pub enum MetadataAckLevel {
-    /// Appended to this broker's log.
+    /// The change must be appended to this broker's log.
     Appended,
     /// The change must be flushed, and replicated like a message. The field is the value that
     /// [`BrokerState::log_end`] returned before the change.
@@ -128,8 +128,8 @@ impl MasterUnavailableReason {
         match self {
             Self::NotRunning(_) => response_code::NO_PERMISSION,
             Self::FixedSlave => response_code::SYSTEM_BUSY,
-            // After SERVICE_NOT_AVAILABLE, clients retry at another broker group. They would not
-            // retry there after SLAVE_NOT_AVAILABLE.
+            // Use SERVICE_NOT_AVAILABLE, because it makes clients retry at another broker group.
+            // SLAVE_NOT_AVAILABLE would not.
             Self::NotLeader
             | Self::CatchingUp(_)
             | Self::NoMaster
@@ -352,7 +352,7 @@ impl BlockingPool {
         Self {
             runtime: runtime::task::Handle::current(),
             permits: Arc::new(Semaphore::new(threads)),
-            // Even the smallest pool keeps one thread for other users.
+            // Even in the smallest pool, one user may not take all threads.
             threads_per_user: user_share(threads, 0).min(threads - 1),
             permits_by_user: Mutex::default(),
             tasks: SharedLimit::new(MAX_BLOCKING_TASKS),

@@ -190,8 +190,8 @@ impl HalfMessageTableLoader {
     /// Applies the state that an op message gives to the half message at `offset`. Call this in the
     /// order of the op queue.
     pub fn apply_op(&mut self, offset: i64, half_state: HalfMessageState) {
-        // A finished message stays finished. A commit that races with a transaction check may be
-        // appended before the op message that marks the half message as moved.
+        // Never overwrite the state `Finished`. If a commit races with a transaction check, the
+        // check's "moved" op message can come after the commit's op message.
         if self.half_states.get(offset) != HalfMessageState::Finished {
             self.half_states.set(offset, half_state);
         }
@@ -338,7 +338,8 @@ impl HalfMessageTableInner {
             return FinishHalfMessageOutcome::NoSuchMessage;
         }
 
-        // The transaction is finished if either the message or its original is.
+        // Extend the table to the current end of the half queue. Then check whether the transaction
+        // is already finished, which is the case if either the message or its original is.
         self.half_states.half_queue_max_offset = self.half_states.half_queue_max_offset.max(end);
         let undo = FinishUndoRecord {
             half,

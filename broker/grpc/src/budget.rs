@@ -77,7 +77,9 @@ type SentBytesCounter = AtomicUsize;
 impl ConnectionBudget {
     pub(crate) fn new(memory: MemoryBudget, max_request_bytes: usize) -> Self {
         Self {
-            // A single share for all addresses leaves most of the pool to other kinds of requests.
+            // Charge all unauthenticated connections to the share of one placeholder address.
+            // Together they can then take only that share, which leaves most of the pool to other
+            // kinds of requests.
             stranger_memory: memory.for_address(Ipv4Addr::UNSPECIFIED.into()),
             whole_memory: memory,
             user_memory: OnceLock::new(),
@@ -99,7 +101,8 @@ impl ConnectionBudget {
             .map_or(&self.whole_memory, Arc::as_ref)
     }
 
-    /// Records that a call has passed authentication. Set `user_memory` first.
+    /// Records that a call has passed authentication, and charges the connection's time to the
+    /// caller's share. That share comes from `user_memory`, so set that field first.
     #[inline]
     pub(crate) fn set_authenticated(&self) {
         self.is_authenticated.store(true, Relaxed);
@@ -288,9 +291,9 @@ struct ResponseTracker {
     /// The part of the current chunk that has not been handed to HTTP/2 yet.
     chunk_remainder: Bytes,
     backpressure_sleep: Option<Pin<Box<Sleep>>>,
-    /// Whether the current chunk is the last one, so that only the trailers follow. The response
-    /// does not pause before the trailers, because they need no memory, and a pause would hide a
-    /// stalled peer.
+    /// Whether the current chunk is the last one, so that only the trailers follow. If so, the
+    /// response no longer pauses while the memory pool is overdrawn. The trailers need no memory,
+    /// and a paused response never counts as stalled, even if its peer has stopped reading.
     is_fully_charged: bool,
 }
 

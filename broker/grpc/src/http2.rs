@@ -126,7 +126,8 @@ where
             Pin::new(&mut body).poll_frame(cx).map(Ok::<_, h2::Error>)
         });
         let Some(Ok(frame)) = next_frame.await? else {
-            // Every gRPC response ends with trailers.
+            // The body has failed, or has ended without trailers. Both are errors, because every
+            // gRPC response must end with trailers.
             return Err(Reason::INTERNAL_ERROR.into());
         };
 

@@ -26,7 +26,8 @@ use runtime::sync::Mutex;
 pub(crate) const CALL_BYTES: usize = 4 * 1024;
 /// The memory that HTTP/2 needs for a frame that waits to be written, without the frame's content.
 const FRAME_BYTES: usize = 1024;
-/// A connection's charges are reserved in steps of this size. The first step is free.
+/// The memory for a connection's charges is reserved in multiples of this size. Charges that add up
+/// to less than this size need no reservation.
 const STEP_BYTES: usize = 32 * 1024;
 
 /// The sum of one connection's charges, and the memory that is reserved for them.
@@ -39,19 +40,20 @@ pub(crate) struct OpenCalls {
 }
 
 impl OpenCalls {
-    /// Adds `bytes` to the sum, until the result is dropped.
+    /// Adds `bytes` to the connection's total, until the returned charge is dropped.
     pub(crate) fn charge(self: &Arc<Self>, bytes: usize) -> CallCharge {
         self.charged_bytes.fetch_add(bytes, Relaxed);
         let calls = Arc::clone(self);
         CallCharge { calls, bytes }
     }
 
-    /// Whether the sum is so small that it needs no memory from a pool.
+    /// Whether the connection's charges add up to so little that they need no memory from a pool.
     pub(crate) fn is_free(&self) -> bool {
         self.charged_bytes.load(Relaxed) < STEP_BYTES
     }
 
-    /// Adjusts the reservation in `pool` to the sum. Returns false if the pool has no room for it.
+    /// Adjusts the reservation in `pool` to the total of the connection's charges. Returns false if
+    /// the pool has no room for that total.
     #[inline]
     pub(crate) fn try_reserve(&self, pool: &MemoryPool) -> bool {
         let bytes = self.charged_bytes.load(Relaxed) / STEP_BYTES * STEP_BYTES;
@@ -60,7 +62,8 @@ impl OpenCalls {
 
     #[cold]
     fn try_resize(&self, pool: &MemoryPool, bytes: usize) -> bool {
-        // The pool changes when the client authenticates.
+        // Drop a reservation that belongs to another pool. A connection moves to another pool when
+        // its client authenticates.
         let mut slot = self.reservation.lock();
         slot.take_if(|reservation| reservation.pool().id() != pool.id());
         let reservation = slot.get_or_insert_with(|| pool.charge(0));
@@ -83,9 +86,10 @@ impl OpenCalls {
     where
         B: Body,
     {
-        // A failed call has no body, and HTTP/2 keeps only its headers. So the charge is tied to a
-        // header. That header is marked as sensitive, because the header compression table would
-        // otherwise keep it alive.
+        // The response to a failed call has no body that could hold the charge, and HTTP/2 keeps
+        // only its headers. So attach the charge to the value of the header `grpc-message`. Mark
+        // that value as sensitive, because HTTP/2 would otherwise keep it, and thus the charge, in
+        // its header compression table.
         if response.body().is_end_stream()
             && let Some(header) = response.headers_mut().get_mut("grpc-message")
         {
@@ -118,7 +122,7 @@ impl OpenCalls {
     }
 }
 
-/// A part of the sum in [`OpenCalls`].
+/// The memory that one call or one data frame adds to its connection's total in [`OpenCalls`].
 pub(crate) struct CallCharge {
     calls: Arc<OpenCalls>,
     bytes: usize,

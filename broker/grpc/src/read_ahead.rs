@@ -14,7 +14,7 @@ use crate::open_calls::CallCharge;
 /// How the memory for the input of a waiting call is accounted for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WindowMemory {
-    /// The wait itself holds a reservation for the whole window.
+    /// The waiting call has already reserved memory for a whole flow-control window of input.
     Reserved,
     /// The input is charged to the connection as it arrives.
     Unreserved,
@@ -68,7 +68,8 @@ impl ReadAhead {
     }
 
     fn append(&mut self, data: &[u8]) {
-        // The window is a power of two, so the capacity never exceeds it.
+        // The input never exceeds `CALL_WINDOW`, which is a power of two. So the capacity stays
+        // within that window even after it is rounded up.
         let capacity = (self.bytes.len() + data.len()).next_power_of_two();
         debug_assert!(capacity <= CALL_WINDOW as usize);
 
@@ -79,7 +80,8 @@ impl ReadAhead {
     fn try_charge(&mut self, budget: &ConnectionBudget) -> bool {
         self.charge.resize(self.bytes.capacity());
 
-        // A short input, such as a client's response to a command, is kept even under pressure.
+        // Keep a short input, such as a client's response to a command, even if the memory pool is
+        // under pressure.
         self.bytes.len() <= SMALL_BYTES || budget.admits_call()
     }
 
@@ -98,7 +100,8 @@ impl ReadAhead {
             return None;
         }
 
-        // The wait has ended, so its reservation no longer covers the remaining input.
+        // The wait has ended, and with it any reservation for the window. So charge the remaining
+        // input to the connection.
         self.charge.resize(self.bytes.capacity());
 
         let length = self.bytes.len().min(SMALL_BYTES);

@@ -329,7 +329,8 @@ async fn refuse(
         return Err(GrpcError::invalid_argument(status.message));
     }
 
-    // Any other request ends, so discard all of it, and then wait for the delay.
+    // Unlike a telemetry stream, any other request has an end. So discard the whole request, and
+    // then wait for the delay.
     messages.discard().await;
     if !delay.is_zero() {
         messages.read_ahead_during(tokio::time::sleep(delay)).await;

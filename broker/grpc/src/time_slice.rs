@@ -39,7 +39,8 @@ enum SliceState {
     /// The thread is not polling a connection.
     Inactive,
     Unused,
-    /// One step has begun. Most slices end here, so the clock has not been read yet.
+    /// The first step of the slice has begun, but the clock has not been read yet. Most slices have
+    /// only one step, and so never need the clock.
     Unmeasured,
     EndsAt(Instant),
     Over,
@@ -116,9 +117,10 @@ impl Future for SlicedCall {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        // Once the slice is over, `poll_proceed` wakes this call, which makes `FuturesUnordered`
-        // return early. Poll the call now all the same. The wake-up moves the call to the end of
-        // the queue, so if it did not run now, later sends of the connection would overtake it.
+        // If the slice is over, `poll_proceed` wakes this call, which makes `FuturesUnordered`
+        // return early. Ignore the result, and poll the call anyway. The wake-up moves the call to
+        // the end of the queue of ready calls. If the call did not run now, later `SendMessage`
+        // calls of the connection would overtake it.
         let _ = poll_proceed(cx);
         self.0.as_mut().poll(cx)
     }
@@ -155,7 +157,8 @@ fn admit_control_frames(frame_count: usize) -> io::Result<()> {
         ));
     }
 
-    // However short this read was, check the clock before the next one.
+    // Control frames can be expensive even if the read was short. So make the next read check the
+    // clock, by pretending that many bytes were read.
     UNMEASURED_BYTES.set(BYTES_PER_CLOCK_READ);
     Ok(())
 }

@@ -170,7 +170,8 @@ impl GrpcRequestStream {
         window_memory: WindowMemory,
         work: F,
     ) -> F::Output {
-        // The buffer is allocated only if `work` has to wait.
+        // `reading` is polled only if `work` has to wait, so the read-ahead buffer is not allocated
+        // otherwise.
         let reading = async {
             self.read_ahead
                 .get_or_insert_with(|| Box::new(ReadAhead::new(&self.budget)))

@@ -226,10 +226,11 @@ impl<'a> HalfMessage<'a> {
             return record.store_timestamp;
         }
 
-        // Each check copies the message to the end of the half queue, and the copy has a new store
-        // timestamp. So for a copy, approximate the start by the time at which the producer created
-        // the message. A time in the near future is clamped to the store timestamp. A time in the
-        // far future is not, because each copy would then restart the period.
+        // This record is a copy. Each check copies the message to the end of the half queue, with a
+        // new store timestamp, so the original store timestamp is lost. Use the producer's born
+        // timestamp instead. If the producer's clock is a little ahead, clamp that time to the
+        // copy's store timestamp. Do not clamp a time in the far future, because every new copy
+        // would then restart the waiting period.
         let is_in_far_future =
             record.born_timestamp > round.now_ms.saturating_add(round.file_reserved_ms);
         if is_in_far_future {
@@ -258,10 +259,10 @@ pub(crate) enum TransactionCheckAction {
     /// Move the message to TRANS_CHECK_MAX_TIME_TOPIC, because it was checked too often or is too
     /// old.
     GiveUp,
-    /// End the round: this message is too new to be checked, and so are all later ones.
+    /// End the round of checks, because this message and all later ones are too new to be checked.
     EndRound,
-    /// Do not check the transaction before this time, in milliseconds. The producer has requested
-    /// the delay with CHECK_IMMUNITY_TIME_IN_SECONDS.
+    /// Do not check the transaction before this timestamp, in milliseconds. The producer has asked
+    /// for the wait with the property CHECK_IMMUNITY_TIME_IN_SECONDS.
     Wait(i64),
     /// Ask the producer. The value is the number of checks, including this one.
     Check(i32),

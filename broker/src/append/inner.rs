@@ -243,10 +243,11 @@ pub(crate) fn system_topic(broker: &BrokerState, name: &str) -> Result<Arc<Topic
 /// Returns a topic that the broker creates on demand, with one queue. Creating the topic blocks.
 pub(crate) fn on_demand_topic(broker: &BrokerState, name: &str) -> Result<Arc<Topic>, PutError> {
     let topics = &broker.metadata.topics;
-    // Return an existing topic at once if its creation is known to be in the state log. Always
-    // return an existing lease topic at once, because the callers that ask for it may be unable to
-    // block. That is safe: before a pop request creates a lease, it waits until the lease topic is
-    // in the state log.
+    // A topic must be in the state log before it is used, and writing it there blocks. So return an
+    // existing topic at once only if all metadata is already logged.
+    //
+    // The lease topic is an exception, because its callers may be unable to block. That is safe:
+    // before a pop request creates a lease, it waits until the lease topic is in the state log.
     if let Some(topic) = topics.get(name)
         && (name == LEASE_TOPIC || !broker.state_log.has_unlogged_metadata())
     {

@@ -54,9 +54,9 @@ pub(crate) const FLAG_FORWARDED: i32 = 1 << 8;
 pub(crate) const MASTER_TERM: &str = "masterTerm";
 /// The ext field that names the broker group for which a forwarded request is meant.
 const TARGET_GROUP: &str = "targetBrokerName";
-/// The ext field that names the cluster of the [`TARGET_GROUP`]. A request for another broker group
-/// omits this field, because a route may span clusters and that group may be in a different
-/// cluster.
+/// An ext field of a forwarded request. It names the cluster of the broker group in
+/// [`TARGET_GROUP`]. The field is omitted when a broker forwards to a group other than its own,
+/// because a topic's route may span clusters, so that group may be in a different cluster.
 const TARGET_CLUSTER: &str = "targetClusterName";
 
 /// The shortest pause before a held request is reconsidered. The pause is a quarter of the time
@@ -99,8 +99,8 @@ pub(crate) enum ForwardPolicy {
     Always,
     /// Like `Always`, but the request is also forwarded by a slave in a group with fixed roles.
     AlsoWithFixedRoles,
-    /// Like `Always`, for a request that does not change any state that a master hands over to its
-    /// successor.
+    /// Like `Always`, but for a request that changes no state that the next master would need. A
+    /// master that is handing over its role can therefore still serve the request.
     Read,
     /// A slave forwards the request if it can reach a master, and otherwise serves the request
     /// itself.
@@ -274,8 +274,9 @@ impl ClientForwarder {
             }
         }
 
-        // No link is open. With the policy `AfterHandover`, first hold the request for
-        // `HANDOVER_TIME`, which is how long a planned change of the master takes.
+        // There is no open link to the master, possibly because a planned change of the master is
+        // in progress. With the policy `AfterHandover`, hold the request for up to `HANDOVER_TIME`,
+        // which is how long such a change usually takes.
         if policy == ForwardPolicy::AfterHandover
             && let Some(delay) = self.hold_within(HANDOVER_TIME, now)
         {
@@ -444,7 +445,9 @@ impl ClientForwarder {
         request: &RemotingRequestView<'_>,
     ) {
         if let Some(link) = &self.master_link {
-            // Nobody needs the response, but the link must stay open until it arrives.
+            // Send the request as one that expects a response, by clearing its flags. The response
+            // is ignored, but waiting for it keeps the link open until the master has served the
+            // request.
             let mut command = request.to_command();
             command.flag = 0;
             runtime::task::spawn(link.send(broker, principal, command));
@@ -562,8 +565,8 @@ fn check_may_forward(broker: &BrokerState, now: Instant) -> Result<(), RequestEr
         return Err(unavailable("this broker stops"));
     }
     if forwarding.was_frozen(now) {
-        // The request may have waited in the socket while this broker was frozen. The client may
-        // have retried it elsewhere long ago, and sent newer requests since.
+        // Refuse the request, because it may have waited in the socket while this process was
+        // frozen. The client may have retried it elsewhere long ago, and sent newer requests since.
         return Err(unavailable("this broker was not running for a while"));
     }
     Ok(())
@@ -670,7 +673,8 @@ pub(crate) struct MasterLink {
     /// a request that is still pending on this link fails instead of being acknowledged, because
     /// the newer requests may have overtaken it.
     superseded_signal: CancellationToken,
-    /// Set if this link belongs to a single client, and so counts toward a limit.
+    /// The permit that counts this link toward the limits on links. It is set only for a link that
+    /// belongs to a single client.
     permit: OnceLock<LinkPermit>,
     /// The permit that counts this link's socket against the file descriptors available to clients.
     descriptor_permit: Option<ClientPermit>,
@@ -1000,9 +1004,9 @@ pub(crate) async fn finish_forwarding(broker: &BrokerState, deadline: Instant) {
     forwarding.close();
     let respond_until = Instant::now() + max_hold(broker);
     while !has_all_responses && Instant::now() < respond_until {
-        // Pause before checking, even if the last response has just arrived. A consumer whose poll
-        // has ended pulls again at once, and the pause lets it receive the rejection of that pull
-        // before its connection closes.
+        // Sleep before each check, so that the connections stay open a little longer than the last
+        // response. A consumer whose poll has ended pulls again at once, and the delay lets it
+        // receive the rejection of that new pull before its connection closes.
         tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
         has_all_responses = forwarding.unanswered() == 0;
     }

@@ -151,10 +151,10 @@ impl GrpcGateway {
             MAX_BATCH
         };
 
-        // A call names one queue. An ordered push consumer of a normal (not lite) topic polls all
-        // its queues at once, so it pops from the named queue. Every other call pops from any queue
-        // of the topic. Otherwise one empty queue would hold up a simple consumer, which polls its
-        // queues one after the other.
+        // Choose the queue to pop from. A call always names one queue, but only an ordered push
+        // consumer of a normal (not lite) topic pops from that queue, because it polls all its
+        // queues at once. Every other call pops from any queue of the topic. Otherwise one empty
+        // queue would hold up a simple consumer, which polls its queues one after the other.
         let any_queue = -1;
         let pops_named_queue = is_ordered_push && !is_lite;
         let options = PopOptions {

@@ -373,8 +373,8 @@ impl Iterator for ReceiveMessageStream {
             }
             system_properties.queue_offset = Some(offset);
 
-            // For an ordered queue, the cursor knows how often the message was delivered before.
-            // Otherwise the record has that count.
+            // Find out how often the message was delivered before. For an ordered queue, this count
+            // is in the cursor. For any other queue, it is in the record.
             let earlier_deliveries = cursor
                 .reconsume_times
                 .next()

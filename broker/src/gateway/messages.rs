@@ -19,14 +19,14 @@ use protocol::{lite, response_code};
 use crate::request_error::RequestError;
 use crate::send::put::validate_lite_topic;
 
-/// The maximum number of user properties in a message, as in upstream. The next constant limits
-/// their total size.
+/// The maximum number of user properties in a message, as in upstream. [`MAX_PROPERTY_BYTES`]
+/// limits their total size.
 const MAX_PROPERTIES: usize = 128;
 const MAX_PROPERTY_BYTES: usize = 16 * 1024;
 /// The name of a message group must be shorter than this many bytes.
 const MAX_GROUP_BYTES: usize = 64;
-/// The maximum number of retry delays that are computed for a retry policy. If the delay doubles
-/// with each retry, it reaches the policy's maximum after far fewer retries.
+/// The maximum number of retry delays that are computed for a retry policy. This is ample: a delay
+/// that doubles with each retry reaches the policy's maximum much sooner.
 pub(super) const MAX_RETRY_DELAYS: usize = 64;
 
 pub(super) const TRACE_CONTEXT: &str = "TRACE_CONTEXT";
@@ -127,7 +127,7 @@ pub(super) struct ValidatedGrpcMessage {
     /// bodies.
     pub(super) body: Bytes,
     pub(super) born_timestamp: i64,
-    /// See [`message_type`].
+    /// One of the [`message_type`] constants.
     pub(super) message_type: i32,
     pub(super) message_group: Option<String>,
     pub(super) lite_topic: Option<String>,

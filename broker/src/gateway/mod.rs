@@ -77,8 +77,9 @@ struct GrpcGateway {
     connection_shares: Arc<ConnectionShares>,
     max_sessions: usize,
     sessions: RwLock<GrpcSessionTable>,
-    /// Connections for forwarding subscription changes to masters. All sessions of a user can share
-    /// these connections, because no quota delays such requests.
+    /// The connections over which subscription changes are forwarded to masters. All sessions of a
+    /// user share these connections. That is safe because no quota delays a subscription change, so
+    /// one client cannot hold up the others.
     master_connections: SharedGroupLinks,
     tracer: Option<MessageTracer>,
     group_links: Arc<GroupLinkPool>,
@@ -364,7 +365,7 @@ impl GrpcGateway {
             return Err(Status::new(code::TOO_MANY_REQUESTS, text));
         }
 
-        // One user must not use up the sessions that other users need.
+        // Limit the number of sessions of each user, so that one user cannot use up all sessions.
         let user_session_count = sessions
             .by_user
             .get(call.access_key())
@@ -398,12 +399,12 @@ impl GrpcGateway {
         Ok(session)
     }
 
-    /// The principal on whose behalf a request is forwarded to another broker.
+    /// Returns the principal on whose behalf the caller's request is forwarded to another broker.
     ///
     /// While access control is being rolled out, the other broker may already require
-    /// authentication although this broker does not. For that reason, this broker verifies the
-    /// caller's signature even if it does not require one. The request can then be forwarded under
-    /// the caller's user name.
+    /// authentication although this broker does not. So this broker verifies the caller's signature
+    /// even if it does not require one. The request can then be forwarded under the caller's user
+    /// name.
     fn signer(&self, caller: &GrpcCaller) -> Principal {
         let has_unverified_signature =
             self.authorizer.is_none() && !caller.call.access_key().is_empty();

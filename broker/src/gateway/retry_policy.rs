@@ -9,8 +9,8 @@ use super::messages::{MAX_RETRY_DELAYS, duration};
 
 /// The longest time for which a consumer may keep a message invisible.
 pub(super) const MAX_INVISIBLE_MS: i64 = 12 * 3_600_000;
-/// The last version of the Node.js client that is known to misread the seconds of a delay as
-/// milliseconds.
+/// The last version of the Node.js client that is known to misread the `seconds` field of a retry
+/// delay as milliseconds.
 const NODE_READS_SECONDS_AS_MILLIS: [u32; 3] = [1, 0, 8];
 /// The highest multiplier that is tried when a list of retry delays is approximated with an
 /// exponential policy. The unit is tenths, so 1,000 means a multiplier of 100.

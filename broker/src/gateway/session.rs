@@ -510,9 +510,9 @@ impl GrpcSession {
         Some(command)
     }
 
-    /// Reserves spare memory for a transaction check of `bytes`. A very large message might never
-    /// fit into the spare memory, and would then never be checked. So the reservation is at most a
-    /// quarter of the pool, and the caller grows it to the full size.
+    /// Reserves spare memory for a transaction check of `bytes`, but at most a quarter of the pool.
+    /// The caller then grows the reservation to the full size. Without this cap, a very large
+    /// message might never fit into the spare memory, and its transaction would never be checked.
     fn reserve_spare(&self, bytes: usize) -> Option<MemoryReservation> {
         let pool = &self.memory().responses;
         pool.try_reserve_spare(bytes.min(pool.limit() / 4))
@@ -612,7 +612,8 @@ impl GrpcSession {
             return Err(client_manage::no_room());
         }
 
-        // A send request may have added a topic since the settings were copied.
+        // Keep the current set of publishing topics, because a send request may have added a topic
+        // since `new_settings` was copied.
         let mut settings = self.pub_sub_settings.lock();
         new_settings.publishing_topics = std::mem::take(&mut settings.publishing_topics);
         *settings = new_settings;
@@ -801,8 +802,9 @@ impl GrpcSession {
             return 0;
         }
 
-        // The holder is recorded as part of a batch's first renewal. So the batches that await that
-        // renewal are the unrecorded ones.
+        // A batch's holder is recorded when its lease is first renewed. So
+        // `batches_awaiting_first_renewal` has exactly the batches whose holder is not recorded
+        // yet.
         let mut encoder = PopLeaseRecordEncoder::default();
         let mut unrecorded = self.batches_awaiting_first_renewal.lock();
         let count = count.min(unrecorded.len());

@@ -207,36 +207,12 @@ fn measure(
 ) -> Option<(ConsumerLag, BacklogHeads)> {
     let stored_topic = &*topic_kind.topic(group, topic);
     let config = &broker.metadata.topics.get(stored_topic)?.config;
-    let committed_offsets = broker.metadata.offsets.offsets(group, stored_topic);
-    let topic_leases = broker.pop_leases.find(group, topic);
-
-    // Decide whether the queues without a committed offset count. They do if the group pulls (it
-    // has no pop leases) and evidently reads the topic: it has an offset in another queue, or
-    // assigns its queues itself. The group's statistics use the same rule.
-    let is_pulling = topic_leases.is_none();
-    let counts_uncommitted_queues = is_pulling
-        && (committed_offsets.is_some() || ConsumerGroupTopics::of(broker, group).assigns_queues());
+    let progress_in = group_progress(broker, group, topic, topic_kind, stored_topic);
 
     // All messages of a retry topic are meant for the group, so they are not filtered.
     let filter = match topic_kind {
         PopSourceTopicKind::Topic => scanner.filter(group, topic),
         _ => SubscriptionFilter::All,
-    };
-
-    // The progress of a pulling group comes from its offsets. If a queue without a committed offset
-    // counts, its backlog starts at its minimum offset.
-    let pull_progress_in = |queue_id: i32, queue_end: i64| {
-        let stored_offset = committed_offsets
-            .as_ref()
-            .and_then(|offsets| offsets.get(&queue_id).copied());
-        let committed = match stored_offset {
-            Some(offset) => offset,
-            None if counts_uncommitted_queues => broker.store.min_offset(stored_topic, queue_id),
-            None => return None,
-        };
-        let offsets = &broker.metadata.offsets;
-        let pulled = offsets.query_pull_offset(group, stored_topic, queue_id);
-        Some(QueueProgress::of_pulls(committed, pulled, queue_end))
     };
 
     let mut committed_sum = 0_i64;
@@ -246,20 +222,11 @@ fn measure(
     for queue_id in 0..config.write_queue_nums.max(config.read_queue_nums) {
         let (_, queue_end) = broker.store.offset_range(stored_topic, queue_id).ok()?;
 
-        // Use the group's pop leases in the queue if it has any, or else its offsets.
-        let pop_queue = PopQueueId {
-            topic_kind,
-            id: queue_id,
-        };
-        let progress = topic_leases
-            .as_ref()
-            .and_then(|topic_leases| pop_progress(topic_leases, pop_queue))
-            .or_else(|| pull_progress_in(queue_id, queue_end));
         let Some(QueueProgress {
             unacked_offset,
             unread_offset,
             leased_count,
-        }) = progress
+        }) = progress_in(queue_id, queue_end)
         else {
             // The group has not begun to consume this queue. Upstream counts nothing either.
             continue;
@@ -306,6 +273,54 @@ fn measure(
         oldest_unread_age_ms: None,
     };
     Some((backlog, oldest))
+}
+
+/// Returns a function from the id and the end of a queue to the progress of `group` in that queue.
+/// That function returns `None` if the group has not begun to consume the queue.
+///
+/// `stored_topic` is the topic that `topic` and `topic_kind` select.
+fn group_progress<'a>(
+    broker: &'a BrokerState,
+    group: &'a str,
+    topic: &'a str,
+    topic_kind: PopSourceTopicKind,
+    stored_topic: &'a str,
+) -> impl Fn(i32, i64) -> Option<QueueProgress> {
+    let offsets = &broker.metadata.offsets;
+    let committed_offsets = offsets.offsets(group, stored_topic);
+    let topic_leases = broker.pop_leases.find(group, topic);
+
+    // Decide whether the queues without a committed offset count. They do if the group pulls (it
+    // has no pop leases) and evidently reads the topic: it has an offset in another queue, or
+    // assigns its queues itself. The group's statistics use the same rule.
+    let is_pulling = topic_leases.is_none();
+    let counts_uncommitted_queues = is_pulling
+        && (committed_offsets.is_some() || ConsumerGroupTopics::of(broker, group).assigns_queues());
+
+    move |queue_id, queue_end| {
+        // Use the group's pop leases in the queue if it has any.
+        let pop_queue = PopQueueId {
+            topic_kind,
+            id: queue_id,
+        };
+        if let Some(leases) = &topic_leases
+            && let Some(progress) = pop_progress(leases, pop_queue)
+        {
+            return Some(progress);
+        }
+
+        // Otherwise use its offsets. Without an offset, the backlog starts at the oldest message.
+        let stored_offset = committed_offsets
+            .as_ref()
+            .and_then(|offsets| offsets.get(&queue_id).copied());
+        let committed = match stored_offset {
+            Some(offset) => offset,
+            None if counts_uncommitted_queues => broker.store.min_offset(stored_topic, queue_id),
+            None => return None,
+        };
+        let pulled = offsets.query_pull_offset(group, stored_topic, queue_id);
+        Some(QueueProgress::of_pulls(committed, pulled, queue_end))
+    }
 }
 
 /// Returns how far a group has popped `queue`, or `None` if it has no leases for that queue.

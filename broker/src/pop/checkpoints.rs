@@ -34,8 +34,9 @@ const GROUP: &str = "CID_RMQ_SYS_REVIVE_GROUP";
 /// The longest time, in ms, from the expiry of a batch until its acknowledgements enter the revive
 /// topic. The value includes a margin, because timer messages have a precision of only one second.
 const ACK_GRACE_MS: i64 = 5_000;
-/// If at least this many timer messages are not indexed yet, timer delivery counts as lagging. A
-/// backlog of this size indicates that the broker has just started.
+/// If at least this many timer messages are not indexed yet, timer delivery counts as lagging. Such
+/// a backlog typically occurs just after the broker has started. A smaller backlog consists only of
+/// new arrivals.
 const MAX_UNINDEXED_TIMERS: i64 = 1_000;
 /// The number of records that are read from the revive topic at a time.
 const RECORDS_PER_READ: usize = 1_024;

@@ -223,8 +223,8 @@ fn release(
         commit_acked_offset(broker, group, topic, queue, leases);
 
         // An ordered queue is blocked while any of its messages is on lease. So wake the waiting
-        // consumers once the queue has no unexpired lease left. Do not wake them for a *drained*
-        // lite topic, which has nothing left to pop.
+        // consumers once the queue has no unexpired lease left. A lite topic that has nothing left
+        // to pop is *drained*, and waking its consumers would be useless.
         let is_drained = is_lite
             && leases.batch_count() == 0
             && leases.next_pop_offset() >= broker.store.max_offset(topic, 0);
@@ -320,9 +320,11 @@ pub(crate) fn change_invisible_time(
     Ok(set_expiry(broker, &leased, time, encoder))
 }
 
-/// Returns true if changing the message's lease would split its batch in two, and the limit on the
-/// number of batches does not allow that. If the split is allowed, this call deducts the new batch
-/// from the share of the user to whom the leases are charged.
+/// Whether a change of the message's lease must be refused because of the limit on the number of
+/// leased batches. The limit applies if the change would split the message's batch in two.
+///
+/// If such a split is allowed, this call also charges the new batch to the share of the user to
+/// whom the leases belong.
 fn exceeds_batch_limit(
     broker: &BrokerState,
     leased: &PoppedMessageRef<'_>,
@@ -339,7 +341,8 @@ fn exceeds_batch_limit(
         return false;
     }
 
-    // Leases that were loaded from the log have no user until the next pop.
+    // Leases that were loaded from the log have no user until the next pop. Assign them to the
+    // requesting user, so that the new batch can be charged to a user.
     if lease_queues.user.is_none() {
         lease_queues.user = requesting_user.map(Arc::from);
     }
@@ -395,8 +398,8 @@ pub(crate) fn position_if_held(
         offset,
     } = message;
 
-    // The lease is held if it could be released. `prepare_release` tests that without releasing
-    // anything.
+    // The consumer holds the lease if its receipt handle could release that lease.
+    // `prepare_release` tests that without releasing anything.
     let topic_leases = broker.pop_leases.find(&request.group, &topic);
     let is_held = topic_leases
         .and_then(|leases| {

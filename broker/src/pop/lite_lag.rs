@@ -12,9 +12,9 @@ use protocol::body::LiteLagInfo;
 use protocol::lite::{LiteGroupAttributes, parse_queue_name};
 use store::{LightQueueOffsetSummary, ReadError};
 
-/// The minimum length of the two rankings of lite topics, by lag and by idle time. To find the
-/// oldest unacknowledged message, the broker examines only the lite topics in these rankings. This
-/// is the minimum number of lite topics that it takes from each ranking.
+/// The minimum length of the two rankings of lite topics: the ranking by lag, and the ranking by
+/// idle time. The broker searches only the ranked lite topics for the oldest unacknowledged
+/// message, so shorter rankings would more often miss that message.
 const MIN_RANKED: usize = 8;
 
 /// The unacknowledged messages of a group in its lite topics.
@@ -141,7 +141,7 @@ impl LiteConsumerGroupLag {
         }
     }
 
-    /// Fails if the time of a message could not be read.
+    /// Returns `self`, or the read error if the store time of a message could not be read.
     pub(crate) fn fail_if_times_unreadable(mut self) -> Result<Self, ReadError> {
         self.failed_read.take().map_or(Ok(self), Err)
     }

@@ -263,7 +263,8 @@ fn seek(
     let queue_name = lite::queue_name(client_key.parent_topic, lite_topic);
     let max_offset = store.max_offset(&queue_name, QUEUE_ID);
 
-    // In an empty lite topic, every option means offset 0, where the group begins anyway.
+    // An empty lite topic needs no reset. Every option would select offset 0, where the group
+    // begins anyway.
     if max_offset == 0 {
         return Ok(());
     }

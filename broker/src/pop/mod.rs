@@ -298,8 +298,9 @@ pub(crate) async fn pop(
                 granted_memory = Some(reservation.map_err(|_| EmptyPopReason::NoMessages)?);
                 continue;
             }
-            // Repeat the attempt at once. A `NeedsDisk` here comes from the attempt on the blocking
-            // thread, and is treated like `TryAgain`.
+            // Repeat the attempt at once. A `NeedsDisk` from the attempt in memory was handled
+            // above, so a `NeedsDisk` here comes from the attempt on the blocking thread. It only
+            // means that another attempt is needed.
             PopAttemptOutcome::TryAgain | PopAttemptOutcome::NeedsDisk(_) => {
                 if Instant::now() >= search_deadline {
                     return Err(EmptyPopReason::NoMessages);
@@ -324,7 +325,8 @@ pub(crate) async fn pop(
         }
         has_wait_expired = !is_woken;
 
-        // The next attempt uses the wake-up, so do not pass it on. Register again before that
+        // The next attempt acts on this wake-up. Mark the wake-up as consumed, so that dropping
+        // `waiter` does not pass it on to another pop. Then register a new waiter before that
         // attempt.
         waiter.consume_wakeup();
         waiter = register_waiter(broker, request).ok_or(EmptyPopReason::TooManyWaiting)?;
@@ -343,7 +345,8 @@ fn register_waiter<'a>(
     broker: &'a BrokerState,
     request: &ValidatedPopRequest,
 ) -> Option<SuspendedPopGuard<'a>> {
-    // Only ordinary users have a share of the memory.
+    // The broker limits the waiting pops of each ordinary user. Only an ordinary user has
+    // `user_memory`, so a pop without it is exempt from that limit.
     let user_cap = match request.user_memory {
         Some(_) => broker.user_caps.waiting_pops,
         None => usize::MAX,
@@ -415,8 +418,7 @@ pub(crate) fn release_undelivered(
                 offset: *offset,
             };
 
-            // `counted` means that the lost delivery counts towards the message's number of
-            // retries.
+            // The failed delivery counts as one of the message's attempts (`counted`).
             leases::set_expiry(
                 broker,
                 &leased,
@@ -466,7 +468,8 @@ fn attempt_in_memory(
     has_loaded_queues: bool,
 ) -> PopAttemptOutcome {
     // The *lease table* tracks the messages that are popped but not acknowledged. Deliver nothing
-    // while that table is being loaded, or while it has no room for the consumer's user.
+    // while that table is being loaded, or while it has no room for further leases of the
+    // consumer's user.
     let lease_table = &broker.pop_leases;
     if !lease_table.is_loaded() || !lease_table.batch_limit.has_room(request.user.as_deref()) {
         return PopAttemptOutcome::NoMessages;
@@ -813,7 +816,8 @@ fn attempt_with_disk(
         .sync_leases(&mut lease_queues, queue_id, &topic, queue)
         .is_none()
     {
-        // The group has no offset in the queue.
+        // The group has no committed offset in the queue. The next attempt will find the group's
+        // initial offset.
         return PopAttemptOutcome::TryAgain;
     }
 
@@ -1220,7 +1224,8 @@ impl<'a> PopResultBuilder<'a> {
             lease_period,
             ordered_pop_info,
         ) else {
-            // The offsets do not fit into one batch, so discard the records.
+            // The messages cannot be leased, because their offsets do not fit into one batch. So
+            // they must not be delivered either: discard their records.
             self.records.truncate(records_start);
             return;
         };
@@ -1334,8 +1339,8 @@ impl<'a> PopResultBuilder<'a> {
 
         // Wake the next waiting pop if this pop may have left messages behind.
         //
-        // Assume that it has if the pop is ordered and names no queue: several ordered queues may
-        // have become free with only one wake-up, and this pop may not have read all of them.
+        // An ordered pop that names no queue always wakes the next pop. Several ordered queues may
+        // have become free with only one wake-up, and this pop may not have read all these queues.
         let is_ordered_without_queue_id =
             request.order_attempt_id.is_some() && request.queue_id.is_none();
         let suspended_polls = &broker.suspended_polls;

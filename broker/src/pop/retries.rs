@@ -412,8 +412,8 @@ fn may_have_pop_retry_topic(broker: &BrokerState, group: &str, topic: &str) -> b
         return true;
     }
 
-    // If new offsets would have to be charged to a user's share, the answer is no, because no user
-    // is known here.
+    // The retry topic needs new consumer offsets. With access control, these may have to be charged
+    // to a user's share. No user is known here, so return false in that case.
     let needs_share =
         config.has_access_control() && broker.needs_share_of_offsets(&config, group, topic);
     metadata.topics.get(topic).is_some()

@@ -48,9 +48,10 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// The maximum number of expired messages that are copied in one batch.
 const MAX_BATCH_MESSAGES: usize = 64;
-/// The number of batches after which one step of the revive thread stops copying. The current round
-/// of turns is finished first, so that no user is left out. The next step continues, and also finds
-/// the leases that have expired in the meantime.
+/// The number of batches after which one step of the revive thread stops copying. Users take turns
+/// at having a batch copied, and the step first finishes the current round of turns, so that no
+/// user is left out. The next step continues the copying, and also finds the leases that have
+/// expired in the meantime.
 const BATCHES_PER_STEP: usize = 256;
 /// The size in bytes at which a batch of copied messages is full.
 const MAX_BYTES: usize = 1 << 20;
@@ -324,8 +325,8 @@ impl PopReviveService {
 
         for (group, topic, queue, leases) in loader.queues() {
             let stored_topic = queue.topic_kind.topic(group, topic);
-            // `offset_range` loads the queue. As a side effect, that corrects a consumer offset
-            // that lies beyond the end of the queue.
+            // Query the queue's range before the consumer offset. `offset_range` loads the queue,
+            // and loading it corrects a consumer offset that lies beyond the end of the queue.
             let (_, queue_end) = store.offset_range(&stored_topic, queue.id).ok()?;
             let consumer_offset = offsets.query(group, &stored_topic, queue.id).unwrap_or(0);
 
@@ -374,8 +375,8 @@ impl PopReviveService {
             }
         }
 
-        // Fail if `oldest_messages` could not read a queue. Such a queue has looked empty, so its
-        // leases may have been skipped wrongly.
+        // Fail if `oldest_messages` could not read a queue. The replay has treated that queue as
+        // empty, so it may have skipped leases that are still valid.
         (!oldest_messages.has_failed_read).then_some(next_offset)
     }
 
@@ -611,7 +612,8 @@ impl PopReviveService {
             return;
         }
 
-        // Propose a new offset if the records are obsolete, or if it is worth making them obsolete.
+        // A new offset can skip only obsolete records. So propose one if all leases have ended, or
+        // if there are so many records that it is worth replacing them by a summary.
         let batch_count = i64::try_from(leased_batches).unwrap_or(i64::MAX);
         let summary_threshold = SUMMARY_AFTER.max(batch_count.saturating_mul(4));
         if leased_batches == 0 {
@@ -644,8 +646,10 @@ impl PopReviveService {
     }
 
     /// Commits the offsets of all popped queues, and removes idle entries from the lease table.
-    /// Returns the number of batches on lease. If a queue has expired messages whose copies are not
-    /// durable yet, these count as one further batch.
+    /// Returns the number of batches on lease.
+    ///
+    /// A queue is not idle while the copies of its expired messages are not durable yet. So such a
+    /// queue adds one to the count, even if it has no batch on lease.
     fn commit_and_prune(&self) -> PopBatchCounts {
         let lease_table = &self.state.pop_leases;
         let now = self.state.node.clock.monotonic();
@@ -665,8 +669,8 @@ impl PopReviveService {
             counts.add(lease_queues.user.as_ref(), batches);
             drop(lease_queues);
 
-            // The idle entry of a lite topic is removed at once. The entry of any other topic is
-            // kept until the group has stopped popping.
+            // Remove the entry from the lease table if the entry is idle. For a lite topic, that is
+            // enough. For any other topic, the group must also have sent no pop for `FORGET_AFTER`.
             lease_table.remove_if(&topic_leases, |lease_queues| {
                 let last_pop_at = lease_queues.last_pop_at.unwrap_or_default();
                 let is_lite = topic.starts_with(lite::QUEUE_PREFIX);

@@ -273,8 +273,9 @@ fn record_send_back_stats(
     }
 }
 
-/// Counts a retry toward an ordinary user's share of the messages with a delay level. The retry is
-/// never refused, because some consumers would then lose the message.
+/// Counts a retry toward the share that an ordinary user has of the delayed messages. A retry waits
+/// with a delay level, so it is such a message. It is accepted even if the share is used up,
+/// because some consumers lose a message whose send-back is refused.
 fn count_delay_level_share(
     broker: &BrokerState,
     principal: &Principal,

@@ -217,7 +217,8 @@ impl RequiredPermission {
             .or(self.cluster_actions)
     }
 
-    /// Whether only a super user may send the request, because no permission allows it.
+    /// Whether only a super user may send the request. That is the case if the request lists no
+    /// action that could be granted to a user, and is not open to all users.
     pub(super) fn needs_super_user(&self) -> bool {
         self.all_actions().is_empty() && !self.allows_any_user
     }
@@ -597,7 +598,8 @@ pub(super) fn check(
             &authorization_result,
         );
 
-        // The record counts toward the sender's audit delay, unless the sender is an administrator.
+        // Charge the audit record to the sender. A user who causes too many records has later
+        // requests delayed (see `audit_delay`). Administrators are never delayed.
         if let Some(user) = principal.user_name()
             && !principal.is_administrator()
         {

@@ -195,8 +195,8 @@ impl<'a> ConfigChanges<'a> {
         Ok(())
     }
 
-    /// Checks that the values in `trial_config` are in range and consistent with each other. Errors
-    /// in keys that the request does not change are ignored.
+    /// Checks that the values in `trial_config` are in range and consistent with each other. The
+    /// check fails only for an error in a key that the request changes.
     fn validate(&self, trial_config: BrokerConfig) -> Result<(), RequestError> {
         let mut changes = self.at_start.iter().chain(&self.dynamic);
         if let Err(config::broker::ConfigError::Refused { key, value, reason }) =
@@ -285,8 +285,8 @@ fn needs_restart_despite_being_dynamic(
         // The store's buffers were sized for the value at startup, so a larger value needs a
         // restart.
         "maxMessageSize" => config.max_message_size > startup_config.max_message_size,
-        // In a group that elects its master, the members identify each other by address. So a
-        // member cannot change its address while it runs.
+        // In a group that elects its master, the members identify each other by address. So a new
+        // address takes effect only after a restart.
         "brokerIP1" | "brokerIP2" | "listenPort" => {
             ReplicationMode::of(startup_config).elects_master()
         }

@@ -32,12 +32,12 @@ use crate::pop::{leases, pop_request};
 use crate::pull::forks;
 use crate::replication::ha::metadata_sync;
 
-/// How long a master keeps renewing queue locks after it was last confirmed as master. Another
-/// broker may have replaced it in that time.
+/// How long a master keeps renewing queue locks after it was last confirmed as master.
 ///
-/// A consumer trusts a renewed lock for 30 s, so it stops consuming at most 45 s after the
-/// replacement. The next master keeps the lock for 60 s before it can grant the lock to another
-/// consumer. So the two consumers never overlap.
+/// The limit is needed because another broker may have replaced this master in the meantime. A
+/// consumer trusts a renewed lock for 30 s, so it stops consuming at most 15 s + 30 s = 45 s after
+/// the replacement. The new master waits 60 s before it grants the lock to another consumer. So the
+/// two consumers never read the queue at the same time.
 const MAX_UNCONFIRMED_RENEWALS: Duration = Duration::from_secs(15);
 /// The number of queues that a request locks before other tasks get their turn.
 const LOCK_SLICE_QUEUES: usize = 1_024;
@@ -92,9 +92,9 @@ pub(crate) fn get_consumer_list_by_group(
 pub(super) fn ensure_offsets_known(broker: &BrokerState) -> Result<(), RequestError> {
     let is_undecided = broker.node.role.role() == ReplicaRole::Undecided;
 
-    // A master with a fixed role begins to accept replication connections from slaves as soon as it
-    // has fetched the slaves' offsets. So if it accepts slaves, its offsets are current, even if
-    // its role is still undecided.
+    // A master with a fixed role can have current offsets while its role is still undecided. It
+    // begins to accept replication connections as soon as it has fetched the slaves' offsets, so
+    // `accepts_slaves` shows that its offsets are current.
     if is_undecided && (broker.node.elects_master() || !broker.node.accepts_slaves()) {
         return Err(broker.not_master().into());
     }
@@ -310,8 +310,8 @@ fn consumer_offset_response(
     let queue_id = queue_of(broker, request)?;
 
     if broker.metadata.offsets.awaits_clamping(topic, queue_id) {
-        // A stored offset that is beyond the queue's end must be lowered (*clamped*) to that end.
-        // This check is still pending for this queue. Opening the queue performs the check.
+        // The broker lowers (*clamps*) stored offsets that are beyond the end of their queue when
+        // it opens that queue. This has not happened for this queue yet, so open the queue now.
         broker.store.try_find_queue(topic, queue_id)?;
     }
     if broker.metadata_sync.is_initial_copy() {
@@ -324,10 +324,10 @@ fn consumer_offset_response(
 
     if let Some(offset) = broker.metadata.offsets.query(group, topic, queue_id) {
         // A *fork* is a point at which the log lost its tail, and then continued with new messages
-        // at the same offsets. A client that uses an offset past a fork may have counted lost
-        // messages, so it is normally rewound to the fork. If the stored offset cannot include lost
-        // messages, record that it was given to this client. The client is then not rewound when it
-        // uses this offset.
+        // at the same offsets. A client whose offset lies past a fork may have got there by reading
+        // the lost messages, so the broker normally rewinds it to the fork. If the stored offset is
+        // known to be unaffected by the loss, record that this client got it from the broker. The
+        // client is then not rewound when it pulls at this offset.
         let forks = broker.state_log.forks();
         let may_count_lost_messages = forks.is_commit_unproven(group, topic, queue_id);
         if !may_count_lost_messages {
@@ -375,8 +375,8 @@ fn choose_start_offset(
         return Ok(Some(min_offset.max(0)));
     }
 
-    // Soon after a fork, a group without an offset is not certain to be new. It may be a running
-    // group whose offsets were lost together with the log's tail.
+    // The log may have lost its tail recently (a *fork*). In that case, a group without an offset
+    // is not certain to be new: it may be a running group whose offsets were lost with that tail.
     let forks = broker.state_log.forks();
     let members = broker.clients.consumers.group(group);
     let members_start_at_end = members.is_some_and(|members| members.starts_at_end());
@@ -386,8 +386,8 @@ fn choose_start_offset(
         Some(offset_at_fork) if members_start_at_end => {
             Ok(Some(offset_at_fork.clamp(min_offset, max_offset)))
         }
-        // Let the client choose. The group is not exempted, so it is rewound if the client chooses
-        // an offset past the fork.
+        // Let the client choose. The group may have read lost messages, so it gets no exemption
+        // from rewinding. If the client chooses an offset past the fork, the broker rewinds it.
         Some(_) => Ok(None),
         // Without a recent fork, the group is certain to be new.
         None => {
@@ -507,9 +507,10 @@ pub(crate) fn update_consumer_offset(
         consumer.limit_commit(broker, offset)
     };
 
-    // A slave's commit must not undo progress that consumers have made on this master in the
-    // meantime. Such progress is possible if the stored offset is no longer the base offset, or if
-    // the group consumes by popping. In these cases, the commit may only move the offset forward.
+    // A commit that a slave passes on must not undo progress that consumers have made on this
+    // master in the meantime. `base_offset` is the offset that the slave last got from this master.
+    // Consumers may have made progress here if the stored offset differs from it, or if the group
+    // consumes by popping. In these cases, the commit may only move the offset forward.
     if let Some(base_offset) = request.optional_number::<i64>(metadata_sync::BASE_OFFSET)? {
         let has_changed_here = offsets
             .query(group, topic, queue_id)
@@ -774,8 +775,9 @@ async fn charge_new_locks(
         return;
     }
 
-    // A consumer repeats its request after a timeout, so another request may obtain the same locks
-    // during this wait. Therefore recompute the size of the new locks each time it is needed.
+    // While this request waits for the quota, its consumer may time out and repeat it, and the
+    // repeated request may obtain the same locks first. Those locks are then no longer new. So
+    // `new_lock_bytes` computes the size of the new locks afresh on each call.
     let _turn = wait_for_retry_quota(broker, principal, || new_lock_bytes() > 0).await;
     quota.charge_retry(new_lock_bytes(), clock.monotonic());
 }

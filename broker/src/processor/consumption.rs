@@ -244,9 +244,9 @@ pub(crate) fn query_topic_consume_by_who(
     ok_json(&GroupList { group_list })
 }
 
-/// QUERY_CORRECTION_OFFSET (308): returns an offset for each queue. It is the smallest consumer
-/// offset among all groups except `filterGroups`. If `compareGroup` lags behind that offset, the
-/// result for the queue is 2⁶³ − 1 instead.
+/// QUERY_CORRECTION_OFFSET (308): returns, for each queue of a topic, the smallest consumer offset
+/// of all groups that are not listed in `filterGroups`. If the offset of the group `compareGroup`
+/// is even smaller, the result for that queue is `i64::MAX` instead.
 ///
 /// Upstream modifies its offset table while it responds
 /// (`ConsumerOffsetManager.queryMinOffsetInAllGroup`). This broker only reads.
@@ -493,8 +493,8 @@ pub(crate) fn query_consume_queue(
     if !group.is_empty() {
         response.subscription_data = subscription(broker, group, topic);
 
-        // Upstream puts the JSON of the group's compiled filter into `filter_data`. This broker
-        // always sends the text `null` instead, if the group has a subscription.
+        // For a group with a subscription, upstream puts the JSON of the compiled filter into
+        // `filter_data`. This broker sends the text `null` instead.
         response.filter_data = Some(match &response.subscription_data {
             None => format!("{group}@{topic} is not online!"),
             Some(_) => "null".to_owned(),

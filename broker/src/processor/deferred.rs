@@ -13,13 +13,13 @@ use tokio::time::Instant;
 
 use crate::append::group_commit::{DurabilityRequirement, SendAckWriter};
 
-/// The number of bytes that a request other than a send adds to the bytes in flight while its
-/// response waits.
+/// The nominal size with which a request other than a send counts toward the bytes in flight while
+/// its response waits.
 ///
-/// `maxInFlightBytes` refuses only sends, and only sends count toward a user's share of it. If
-/// other requests counted with their real size, one user could fill the limit with them, and the
-/// broker would refuse the sends of all users. The value is not 0, because
-/// [`Connection::in_flight`] also tells whether any response is waiting.
+/// The real size is not used, because one user could then fill `maxInFlightBytes` with such
+/// requests. They are never refused by that limit, and do not count toward the user's share of it,
+/// so the broker would refuse the sends of all users instead. The size is not 0 either, because
+/// callers use [`Connection::in_flight`] to find out whether any response is waiting.
 const WAITING_REQUEST_BYTES: usize = 1;
 
 /// The details of a request that are needed to respond to it later.

@@ -46,8 +46,8 @@ impl ForwardedRequestOrigin for Arc<Connection> {
         let client = Arc::clone(self);
         Box::new(move |master, request| {
             if client.is_congested() {
-                // Rejecting the master's request is safe, because the master repeats a transaction
-                // check later.
+                // The client's connection is congested, so reject the master's request. That is
+                // safe for a transaction check, because the master repeats the check later.
                 master.send(&RemotingCommand::from(busy()).reply_to(&request));
             } else if request.is_oneway() {
                 client.oneway(request);
@@ -202,8 +202,9 @@ pub(super) fn reserve(connection: &Connection, bytes: usize) -> Option<MemoryRes
     let pool = &connection.memory().requests;
     let is_lone_large_request = bytes > SMALL_BYTES && connection.in_flight() == 0;
     match pool.try_reserve_spare(bytes) {
-        // The request already occupies `bytes` in the connection's read buffer, until it has been
-        // copied.
+        // The request already holds `bytes` of the pool for the connection's read buffer, until it
+        // has been copied. Pass that amount as well, so that a user's share does not count the
+        // request twice.
         None if is_lone_large_request => pool.try_reserve_more(bytes, bytes),
         reservation => reservation,
     }
@@ -252,7 +253,8 @@ fn pull_policy(broker: &BrokerState, request: &RemotingRequestView<'_>) -> Optio
             return false;
         }
 
-        // The end of a cold queue is unknown, so assume that the pull would wait.
+        // The end offset of a cold queue is unknown until the queue is loaded, so assume that the
+        // pull would wait for new messages.
         let store = &broker.store;
         store.is_queue_cold(&pull.topic, pull.queue_id)
             || store

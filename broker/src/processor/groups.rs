@@ -230,8 +230,8 @@ pub(crate) fn update_and_get_group_forbidden(
             ));
         };
 
-        // Forbidding stores the pair of the group and the topic. For an ordinary user, that pair
-        // counts toward the user's share.
+        // Forbidding a group to read a topic adds an entry to the forbidden table. An ordinary user
+        // may add only a limited number of such entries.
         if !readable && let Some(user) = user {
             // The topic need not exist, and the group may exist implicitly, so the lengths of their
             // names have not been checked yet.

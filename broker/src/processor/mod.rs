@@ -184,8 +184,9 @@ impl RequestDispatcher {
         let principal =
             access::authenticate(authorizer, connection, &mut local.principal, request)?;
 
-        // Count the connection toward its user's share of connections. `protect` returns false if
-        // the connection would bypass that share.
+        // Count the connection toward its user's share of connections. If it does not fit into that
+        // share but is already protected from eviction, for example by a broker's certificate, it
+        // would bypass the share. `protect` then returns false, and the connection is closed.
         let shares = &self.broker_context.connection_shares;
         if !shares.protect(connection, &principal, &mut local.connection_claim) {
             connection.close();
@@ -219,8 +220,8 @@ impl RequestDispatcher {
             }
         }
 
-        // The request may be a send, so write the refusal in the format for sends. For any other
-        // request, clients ignore the additional fields.
+        // The refused request may be a send, so always use the response format for sends. Clients
+        // ignore its additional fields in the response to any other request.
         error.write_send(&self.broker_context.state, request, out);
     }
 
@@ -710,9 +711,9 @@ fn serve_blocking(
     };
 
     let Some(reservation) = reserve_memory(context, principal, route, request, &command) else {
-        // For a send-back, the memory may be held by earlier send-backs that wait for the quota. So
-        // try the request again later instead of refusing it, but only if it is small. A genuine
-        // send-back is small, and a large request might never fit.
+        // If the request is a send-back, earlier send-backs that wait for the quota may be holding
+        // the memory. So retry the request later instead of refusing it. Do this only for a small
+        // request: a genuine send-back is small, and a large request might never fit.
         let is_small = request.body.is_empty() && request.frame_len <= SMALL_BYTES;
         if waits_for_quota && is_small {
             return connection.defer_request(BACKPRESSURE_PAUSE);
@@ -792,8 +793,8 @@ fn serve_within_retry_quota(
             return;
         };
 
-        // A consumer whose connection has closed keeps the message, so the broker need not store a
-        // copy for the retry.
+        // If the connection has closed, the consumer gets no response and so keeps the message to
+        // retry it itself. The broker then need not store a copy for the retry.
         if !connection.is_open() {
             return;
         }

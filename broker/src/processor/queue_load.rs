@@ -14,8 +14,8 @@ use crate::authorization::Principal;
 use crate::cold_queues;
 use crate::request_error::ColdQueue;
 
-/// If loading a queue takes longer than this, the paused connection starts to check periodically
-/// whether the queue has been loaded.
+/// How long a paused connection waits for the signal that its queue has been loaded. If the load
+/// takes longer, the connection stops waiting for the signal, and polls for the result instead.
 const MAX_PAUSE: Duration = Duration::from_secs(10);
 
 /// The queue that a connection has most recently started to load, and the result. A connection
@@ -64,8 +64,8 @@ pub(super) fn defer_if_cold(
     });
     local.queue_load = Some(Arc::clone(&load));
 
-    // A send that was set aside by throttling is retried only by a timer, and not by the signal
-    // below. So its pause must be short.
+    // If throttling has set this send aside in a queue, only a timer retries it. The signal below
+    // cannot end its pause early, so the pause must be short.
     let max_pause = if local.throttled_sends.is_serving_queued_send() {
         BACKPRESSURE_PAUSE
     } else {

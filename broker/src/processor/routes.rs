@@ -736,8 +736,8 @@ pub(super) fn needs(request_code: i32) -> RequiredPermission {
 /// Whether this request is sent only by other brokers or administrators, and not by producers or
 /// consumers.
 pub(crate) fn is_server_request(request_code: i32) -> bool {
-    // GET_ALL_TOPIC_CONFIG is included because it is the first request of a slave that copies
-    // metadata.
+    // GET_ALL_TOPIC_CONFIG counts as a server's request because it is the first request that a
+    // slave sends when it copies its master's metadata.
     request_code == code::GET_ALL_TOPIC_CONFIG
         || RequestDispatchEntry::of(request_code)
             .is_some_and(|route| route.may_use_reserve() || route.permission.needs_super_user())

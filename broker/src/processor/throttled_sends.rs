@@ -230,8 +230,9 @@ impl ThrottledSends {
             throttled_sends.current_send.keeps_charge = false;
             dispatcher.serve(connection, local, request, out);
 
-            // Clear the flag, because the next send must be counted. But keep it if this send has
-            // been deferred again, which `keeps_charge` indicates.
+            // The send is finished or queued, so clear `is_charged`. Otherwise the connection's
+            // next send would escape its quota. The exception is a send that was deferred again
+            // (`keeps_charge`), which needs the flag for its retry.
             if was_charged && !local.throttled_sends.current_send.keeps_charge {
                 local.throttled_sends.current_send.is_charged = false;
             }

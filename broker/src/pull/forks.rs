@@ -21,13 +21,13 @@ pub(crate) struct Consumer<'a> {
 }
 
 impl Consumer<'_> {
-    /// Returns the fork that the consumer has yet to cross when it pulls at `offset`, and the
-    /// offset to which the consumer would be rewound. Returns `None` if the consumer has crossed
-    /// all forks.
+    /// Checks whether a consumer that pulls at `offset` has yet to cross a *fork*, a point at which
+    /// the log lost its tail. If so, returns that fork and the offset to which the consumer would
+    /// be rewound. Returns `None` if the consumer has crossed all forks.
     ///
-    /// `commit_offset` is the pull request's field of that name. Push consumers fill in the field
-    /// even if the pull commits nothing (`has_commit_flag` is false). For example, a pull from a
-    /// slave never commits.
+    /// `commit_offset` is the pull request's field of that name, and `has_commit_flag` says whether
+    /// the pull commits that offset. Push consumers fill in the field even in a pull that commits
+    /// nothing, such as a pull from a slave.
     #[cold]
     pub(crate) fn fork_ahead(
         &self,
@@ -58,9 +58,11 @@ impl Consumer<'_> {
         }))
     }
 
-    /// Returns the offset to store when the consumer commits `offset`. A consumer that has not
-    /// crossed a fork has processed no message after that fork, so the stored offset is capped at
-    /// the fork.
+    /// Returns the offset to store when the consumer commits `offset`.
+    ///
+    /// A *fork* is a point at which the log lost its tail. Until the consumer has safely passed
+    /// (*crossed*) a fork, it has processed none of the new messages after that point. The stored
+    /// offset is then capped at the fork, so that those messages are not skipped.
     pub(crate) fn limit_commit(&self, broker: &BrokerState, offset: i64) -> i64 {
         if broker.state_log.forks().is_empty() {
             return offset;
@@ -70,9 +72,10 @@ impl Consumer<'_> {
         };
 
         // If a group has no members and no offset yet, the commit probably comes from a tool, so
-        // store the offset without capping it. But the commit could also come from a running
-        // consumer that has not sent a heartbeat yet. So mark the commit as distrusted: a consumer
-        // that pulls at this offset is still rewound.
+        // store the offset without capping it at the fork. But the commit could also come from a
+        // running consumer that has not sent a heartbeat yet, and whose offset counts lost
+        // messages. So mark the commit as distrusted: a consumer that pulls at this offset is still
+        // rewound to the fork.
         let offsets = &broker.metadata.offsets;
         let committed_offset = offsets.query(self.group, self.topic, self.queue_id);
         let has_members = broker.clients.consumers.group(self.group).is_some();
@@ -105,16 +108,18 @@ impl Consumer<'_> {
 
         let (consumer, is_broadcasting) = self.identify(broker);
 
-        // The crossings of a broadcasting consumer are recorded under its client id. But the broker
-        // learns that id only from the first heartbeat, so it has recorded any earlier crossing
-        // under the consumer's connection. Copy such a crossing to the client id.
+        // The broker records which forks a consumer has *crossed*, that is, safely passed. For a
+        // broadcasting consumer, it records this under the client id, which it learns only from the
+        // first heartbeat. A crossing before that heartbeat was recorded under the consumer's
+        // connection, so copy it to the client id.
         let state_log = &broker.state_log;
         let forks = state_log.forks();
         if let Some(fork) = forks.crossing_before_first_heartbeat(&consumer) {
             state_log.cross_fork(&consumer, fork);
         }
 
-        // The group's committed offset can prove a crossing. Ignore that offset in two cases:
+        // The group's committed offset can prove that the consumer has safely passed a fork. Ignore
+        // that offset in two cases:
         // - The consumer is broadcasting, so it does not use the group's offset.
         // - The offset may be past the end of the queue, because the broker has yet to clamp it.
         let offsets = &broker.metadata.offsets;
@@ -138,8 +143,9 @@ impl Consumer<'_> {
         // messages. If it is also at or past `fork`, the consumer has crossed all forks.
         let was_offered = forks.was_offered(self.address, self.topic, self.queue_id, offset);
         if was_offered && offset >= fork.end_offset {
-            // `fork` is the oldest uncrossed fork, but also carries the id of the newest one.
-            // Crossing the newest fork crosses all of them.
+            // `fork` is the oldest fork that the consumer has not crossed, and `fork.newest` is the
+            // id of the log's newest fork. Record a crossing of the newest fork, which covers all
+            // older ones.
             let newest_fork_of_log = fork.newest;
             state_log.cross_fork(&consumer, newest_fork_of_log);
             return None;

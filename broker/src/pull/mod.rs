@@ -69,7 +69,7 @@ thread_local! {
     static RESPONSE: Cell<BytesMut> = Cell::default();
 }
 
-/// An encoded response header, from which the length of the next header is predicted.
+/// The last response header that was encoded. It is kept to predict the length of the next header.
 #[derive(Default)]
 struct HeaderBuffer {
     bytes: BytesMut,
@@ -202,8 +202,8 @@ pub(crate) fn serve(
             let deadline = Instant::now() + timeout;
             let max_pulls = usize::try_from(broker.node.config().max_long_polls).unwrap_or(0);
 
-            // The limit for each user applies only to ordinary users. They are the only users with
-            // a share of the memory, so `user_memory` identifies them.
+            // Only ordinary users have a limit of their own on waiting pulls. `user_memory` is set
+            // for exactly these users, because only they have a share of the memory budget.
             let user_cap = match job.user_memory {
                 Some(_) => broker.user_caps.waiting_pulls,
                 None => usize::MAX,
@@ -368,7 +368,8 @@ fn wait_for_room(
         };
 
         if let Ok(Some(room)) = tokio::time::timeout(MAX_MEMORY_WAIT, acquire_room).await {
-            // Read no more than was reserved, even if further messages have arrived meanwhile.
+            // Read no more than the memory reservation covers, even if further messages have
+            // arrived meanwhile.
             job.max_bytes = job.max_bytes.min(bytes);
             let has_waited = true;
             read_from_disk(&broker, &connection, job, has_waited, Some(room));
@@ -713,10 +714,10 @@ fn verdict(
             broker.metadata_sync.is_master_reachable(),
             broker.node.config().offset_check_in_slave,
         ),
-        // The verdict would move the consumer back, because its offset is past the end of the
-        // queue. But the consumer may have got that offset elsewhere: from a new master that has
-        // replaced this broker, or from a follower that makes messages visible sooner. To keep the
-        // offset, respond like a slave that cannot reach its master.
+        // The consumer's offset is past the end of the queue, so `verdict` would move the consumer
+        // back. But the offset may be valid. The consumer may have got it from a new master that
+        // has replaced this broker, or from a follower that makes messages visible sooner. So let
+        // the consumer keep its offset, by responding like a slave that cannot reach its master.
         _ if verdict.next_begin_offset < job.queue_offset
             && may_have_read_elsewhere(broker, job) =>
         {

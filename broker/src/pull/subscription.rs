@@ -305,9 +305,9 @@ fn open_queue(
     }
 }
 
-/// Returns the oldest fork of the log that the pull's consumer has not crossed yet, if any. A fork
-/// is a point at which messages were lost from the log, so the consumer's offset may have to be
-/// rewound.
+/// Returns the oldest fork of the log that the pull's consumer has not safely passed (*crossed*)
+/// yet, if any. A *fork* is a point at which the log lost its tail, so the offset of such a
+/// consumer may have to be rewound.
 #[inline]
 fn fork_ahead(
     broker: &BrokerState,
@@ -484,9 +484,11 @@ fn registered_filter(
         ));
     };
 
-    // The pull carries the version of the consumer's subscription. A registered subscription with a
-    // lower version is stale, unless a heartbeat on this connection has already reported the pull's
-    // version. In that case, the lower version may come from another member whose clock is behind.
+    // The pull carries the version of the consumer's subscription. If the group's registered
+    // subscription has a lower version, it is normally stale, because the consumer's heartbeat has
+    // not arrived yet. But if a heartbeat on this connection has already reported the pull's
+    // version, the subscription is not stale. Its lower version may then come from another member
+    // whose clock is behind.
     let is_stale = subscription.sub_version < header.sub_version
         && !members.has_reported_version(connection.id(), &header.topic, header.sub_version);
     if is_stale {

@@ -94,7 +94,7 @@ pub(crate) struct LogRepair {
 /// The other members of the group.
 #[derive(Debug, Default)]
 struct OtherMembers {
-    /// The addresses of their main ports.
+    /// The addresses of the other members' main ports.
     addresses: BTreeSet<String>,
     /// False if the group may have a member whose address is unknown.
     is_complete: bool,
@@ -307,7 +307,8 @@ impl LogRepair {
         let mut client_addresses: BTreeSet<String> =
             registered.unwrap_or_default().into_keys().collect();
 
-        // A master is not registered while it starts, but its slaves know it.
+        // The name servers do not list a master that is still starting. But a slave knows its
+        // master's address, so add that address.
         let role = broker.node.role.current();
         if role.role == ReplicaRole::Slave {
             client_addresses.extend(role.master.address.clone());
@@ -315,8 +316,9 @@ impl LogRepair {
         client_addresses.extend(broker.replicas.slave_addresses());
         client_addresses.remove(&broker.node.address());
 
-        // The list is complete only if it has as many other members as `totalReplicas` and the
-        // recently connected slaves suggest. A slave or a synchronous master expects at least one.
+        // Estimate how many other members the group has, to tell whether the list is complete. Use
+        // the highest of three lower bounds: `totalReplicas` minus this broker, the number of
+        // recently connected slaves, and 1 if this broker is a slave or a synchronous master.
         let expected_count = (config.total_replicas.unsigned_abs() as usize)
             .saturating_sub(1)
             .max(usize::from(config.broker_role != BrokerRole::AsyncMaster))
@@ -372,8 +374,9 @@ pub(crate) async fn scrub(broker: &BrokerState) {
             sleep_until(next_step_at).await;
         }
 
-        // Wait for the next pass, unless this pass only finished an interrupted one. In that case,
-        // it is unknown when the earlier part of the log was verified.
+        // After a pass over the whole log, wait until the next pass is due. After a pass that only
+        // finished an interrupted one, begin the next pass at once, because it is unknown when the
+        // earlier part of the log was verified.
         if is_whole_log {
             sleep_until(started_at + interval).await;
         }

@@ -139,9 +139,9 @@ impl Service for CompactionWorker {
 
     fn step(&mut self) -> NextStep {
         self.0.step();
-        // On a slave, `wait_for_master` waits on the same signal with which retention announces a
-        // new request, and may have consumed that wake-up. So check for a pending request instead
-        // of relying on the signal.
+        // Retention announces a new request by waking this service. But a slave may have consumed
+        // that wake-up in `wait_for_master`, which waits on the same signal. So check for a pending
+        // request instead of relying on the signal.
         match self.0.progress.lock().expiring_file_end_phy_offset {
             Some(_) => NextStep::Again,
             None => NextStep::Idle,

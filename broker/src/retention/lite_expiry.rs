@@ -42,8 +42,8 @@ impl LiteTopicExpiryScanner {
         let ack_epoch = broker.pending_send_acks.epoch();
         if !broker.state_log.is_writer() || ack_epoch != self.pending_ack_table_epoch {
             // This broker is not the master, or the log may have lost the pending removals. Start
-            // over, and drop the pending removals without finishing them. Their queues thus keep
-            // their consumer offsets.
+            // over, and forget these removals. They are never finished, so the consumer offsets of
+            // their queues are not deleted.
             *self = Self {
                 pending_ack_table_epoch: ack_epoch,
                 ..Self::default()

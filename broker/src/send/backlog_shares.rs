@@ -15,13 +15,14 @@ use tokio::time::Instant;
 
 use crate::authorization::Principal;
 
-/// The shortest pause of a send request that [must wait](must_wait_for_replication).
+/// The shortest pause of a send request that [must wait for
+/// replication](must_wait_for_replication).
 pub(crate) const PACING_PAUSE: Duration = Duration::from_millis(2);
 /// The longest time for which a send request waits for replication. Stock producers give up after
 /// 3 s.
 pub(crate) const MAX_PACING_WAIT: Duration = Duration::from_secs(1);
-/// A remoting request is authenticated again after each pause, so a large request pauses longer.
-/// Its pause in milliseconds grows by its length divided by this number.
+/// The number of request bytes that lengthen a request's pause by one millisecond. A large request
+/// pauses longer because a remoting request is authenticated again after each pause.
 const BYTES_PER_PAUSE_MS: usize = 128 << 10;
 
 /// The decision about a remoting send request that must wait for replication.
@@ -46,10 +47,13 @@ impl ConnectionPacing {
         self.waiting_since = None;
     }
 
-    /// Decides about a send request of `frame_len` bytes that must wait.
+    /// Decides whether to pause, serve or refuse a send request that must wait for replication.
+    /// `frame_len` is the size of the request.
     ///
-    /// Once the connection has waited for [`MAX_PACING_WAIT`], its requests are refused at once for
-    /// the same time. Otherwise each request in its socket would wait in turn.
+    /// A connection waits for at most [`MAX_PACING_WAIT`]. During a second period of that length,
+    /// requests that would have to wait are refused at once. Otherwise each request in the
+    /// connection's socket would wait for the full time, one after the other. A oneway request
+    /// cannot be refused, so it is served instead, which ends the wait.
     #[cold]
     pub(crate) fn step(&mut self, frame_len: usize, is_oneway: bool, now: Instant) -> PacingStep {
         self.waiting_since
@@ -79,8 +83,9 @@ pub(crate) fn must_wait_for_replication(
     BackloggedSend::of(broker, config, principal).is_some_and(|send| send.is_ahead_of_replication())
 }
 
-/// Returns the part of the log that must be replicated before a new message can be acknowledged,
-/// and the level at which a record leaves that part. The part is empty if sends need no slave.
+/// Returns the replication backlog: the part of the log that must be replicated before a new
+/// message can be acknowledged. The backlog is empty if sends need not wait for a slave. Also
+/// returns the ack level that a record must reach to leave the backlog.
 #[inline]
 fn replication_backlog(broker: &BrokerState, config: &BrokerConfig) -> (BacklogSize, SendAckLevel) {
     let end = broker.store.appended_offset();
@@ -94,7 +99,8 @@ fn replication_backlog(broker: &BrokerState, config: &BrokerConfig) -> (BacklogS
 
     let replicas = &broker.replicas;
     let replicated_end = if config.enable_controller_mode {
-        // A new master has no replicated position yet, but its slaves have the confirmed records.
+        // A new master does not know its slaves' positions yet. But the slaves have at least the
+        // records up to the confirm offset, so use that offset as a lower bound.
         replicas
             .replicated_position()
             .max(broker.store.confirm_offset())
@@ -106,7 +112,8 @@ fn replication_backlog(broker: &BrokerState, config: &BrokerConfig) -> (BacklogS
         end
     };
 
-    // A master with slaves rejects nothing because of this backlog, so users are only paced.
+    // Unlike a dledger leader, a master with slaves never rejects a send because of the size of
+    // this backlog, so the backlog has no limit. It only slows down the users who add much to it.
     let backlog = BacklogSize {
         bytes: end.saturating_sub(replicated_end) as usize,
         limit: usize::MAX,
@@ -114,19 +121,21 @@ fn replication_backlog(broker: &BrokerState, config: &BrokerConfig) -> (BacklogS
     (backlog, SendAckLevel::Replicated)
 }
 
-/// A user's send request or transaction commit at a time when a backlog is large enough to be
-/// counted by user.
+/// A user's send request or transaction commit that arrives while the broker has a large backlog.
+/// There are two backlogs: sends that await their response, and records that await replication.
+/// Once either is large, the broker counts how much each user adds.
 pub(crate) struct BackloggedSend<'a> {
     broker: &'a BrokerState,
     user: &'a Arc<str>,
     in_flight: BacklogSize,
     unreplicated: BacklogSize,
-    /// The level at which a record no longer counts as `unreplicated`.
+    /// The ack level that a record must reach to leave the `unreplicated` backlog.
     replicated_level: SendAckLevel,
 }
 
 impl<'a> BackloggedSend<'a> {
-    /// Returns `None` if the send needs no share, which is the usual case.
+    /// Returns `None` if the send need not be counted toward a user's share. That is the usual
+    /// case: both backlogs are small, or the sender is an administrator or has no user.
     #[inline]
     pub(crate) fn of(
         broker: &'a BrokerState,

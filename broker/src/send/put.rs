@@ -89,9 +89,9 @@ pub(crate) struct ProducerSendRequest<'a> {
     /// The number of bytes that this request adds to the bytes in flight. It is 0 if no response
     /// waits for the log.
     pub(crate) in_flight_bytes: usize,
-    /// The total size of this connection's requests that are not answered yet.
+    /// The total size of the unanswered requests on the producer's connection.
     pub(crate) connection_in_flight_bytes: usize,
-    /// The quota permits of this connection.
+    /// The quota permits of the producer's connection.
     pub(crate) quota_permits: &'a ConnectionQuotaPermits,
     pub(crate) throttle_mode: SendThrottleMode,
 }
@@ -110,9 +110,8 @@ impl AccessControlledRequest for ProducerSendRequest<'_> {
 /// file yet.
 pub(crate) struct AppendedMessage<'a> {
     pub(crate) topic: ResolvedTopic<'a>,
-    /// Whether the name servers knew the topic before the message was appended. If not, the topic
-    /// is new. The state log record that creates the topic may then come after the message in the
-    /// log.
+    /// Whether the name servers knew the topic before the message was appended. If they did not,
+    /// the topic is new, and the record of its creation may come after the message in the log.
     pub(crate) was_topic_known_to_namesrv: bool,
     pub(crate) queue_id: i32,
     pub(crate) appended: AppendResult,
@@ -203,8 +202,8 @@ impl PutMessageBuffers {
     }
 }
 
-/// The topic of a send. A `Known` topic was found in the appender's snapshot of the topic table. A
-/// `Made` topic was not in the snapshot, usually because it has just been created.
+/// The topic of a send. `Known` borrows the topic from the appender's snapshot of the topic table.
+/// `Made` owns a topic that is not in that snapshot, usually because it has just been created.
 pub(crate) enum ResolvedTopic<'a> {
     Known(&'a Arc<Topic>),
     Made(Arc<Topic>),
@@ -230,8 +229,9 @@ impl<'a> MessageAppender<'a> {
     ) -> Result<AppendedMessage<'a>, SendNotAppendedReason> {
         let (topic, queue_id) = self.check(scratch, request)?;
 
-        // While many sends wait for their response or for replication, a send counts toward its
-        // user's share of that backlog. Check for room now, and count the send after the append.
+        // While many sends wait for their response or for replication, each user may add only a
+        // limited share to that backlog. Check now that the user has room in its share, and count
+        // the send after the append.
         let backlogged_send = BackloggedSend::of(self.broker, self.config, request.principal());
         if backlogged_send
             .as_ref()
@@ -396,7 +396,8 @@ impl<'a> MessageAppender<'a> {
             scanned = self.choose_light_queues(request, &topic, properties, creation)?;
         }
 
-        // The topic itself may be a light queue, which the delivery would have to create.
+        // The message's topic may itself be a light queue. If the message has to wait, that queue
+        // is created only on delivery, so check now that the user has room for the queue.
         if creation == Creation::Deferred && store::is_light_queue(topic.name()) {
             self.admit_light_queue(request, topic.name(), creation)?;
         }
@@ -542,9 +543,9 @@ impl<'a> MessageAppender<'a> {
         handling: MessageHandling,
         requested_delay_level: i32,
     ) -> Result<Option<WaitingShare>, RequestError> {
-        // A half message may also have a delivery time or a delay level, which takes effect when
-        // the transaction is committed. The broker cannot refuse that commit, so count the delay
-        // toward the share now.
+        // A half message may also have a delivery time or a delay level. The message begins to wait
+        // for that time only when its transaction is committed, and the broker cannot refuse the
+        // commit. So count the message toward the sender's share of delayed messages now.
         let due_ms = if handling.is_half_message {
             self.timer_slot(message.properties).ok().flatten()
         } else {
@@ -669,8 +670,9 @@ impl<'a> MessageAppender<'a> {
             let recall = RecallHandle {
                 topic: topic.name().to_owned(),
                 broker_name: self.broker.node.name().to_owned(),
-                // As in upstream, the handle contains a time inside the message's timer slot,
-                // rather than the start time of the slot.
+                // As in upstream, the handle's time is 1 ms after the start of the message's timer
+                // slot. That time maps back to the same slot, whereas the start itself would map to
+                // the previous slot.
                 delivery_timestamp_ms: slot + 1,
                 unique_key: unique_key.to_owned(),
             };
@@ -706,7 +708,7 @@ impl<'a> MessageAppender<'a> {
             self.check_light_queues(request, properties, creation)?;
         }
 
-        // A message for a lite topic enters that lite topic's queue.
+        // If the message names a lite topic, add it to the queue of that lite topic.
         if let Some(lite_topic_bytes) = find_property(properties, lite::LITE_TOPIC_PROPERTY)
             && topic.is_lite_parent
             && !lite_topic_bytes.is_empty()
@@ -1075,7 +1077,8 @@ impl<'a> MessageAppender<'a> {
 
         // Case 1: an existing topic.
         if let Some(topic) = self.topics.get(name) {
-            // As in upstream, a read-only broker rejects only ordered topics here.
+            // As in upstream, this check of the broker's write permission applies only to ordered
+            // topics.
             if !perm::is_writable(self.config.broker_permission) && topic.config.order {
                 return Err(self.forbidden());
             }

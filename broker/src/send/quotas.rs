@@ -121,8 +121,8 @@ pub(super) fn admit_send(
         return Ok(());
     }
 
-    // A oneway send is never rejected, because the producer would not learn of the rejection. So it
-    // skips the limit on connections.
+    // Check the quotas' limits on connections. A oneway send skips this check, because its producer
+    // would not learn of a rejection.
     if request.throttle_mode != SendThrottleMode::Oneway {
         let admitted = quotas.admit_connection(request.quota_permits);
         admitted.map_err(RequestError::from)?;

@@ -12,8 +12,8 @@ use store::PutMessage;
 use crate::authorization::Principal;
 use crate::request_error::RequestError;
 
-/// The part of an ordinary user's share that one waiting message needs. This value exists from the
-/// time the message is admitted until it is appended.
+/// A reservation for one waiting message (a timer, delayed or half message) in an ordinary user's
+/// share of such messages. It exists from the time the message is admitted until it is appended.
 pub(super) struct WaitingShare {
     transaction: Option<SharePermit>,
     timer: Option<ScheduledRecord>,
@@ -69,7 +69,8 @@ impl WaitingShare {
         }))
     }
 
-    /// Counts the message after it was appended at `queue_offset` of its system topic.
+    /// Counts the message toward its sender's share. Call this after the message has been appended.
+    /// `queue_offset` is its offset in the system topic in which it waits.
     #[inline(never)]
     pub(super) fn count(self, broker: &BrokerState, sender: &Principal, queue_offset: i64) {
         if let Some(record) = self.timer {
@@ -88,8 +89,8 @@ impl WaitingShare {
     }
 }
 
-/// Fails if the sender has used up its share of the timer messages that are due together with
-/// `record`.
+/// Fails if the sender already has its full share of the timer messages that are due at the same
+/// time as `record`.
 pub(super) fn check_timer_share(
     broker: &BrokerState,
     sender: &Principal,

@@ -114,10 +114,11 @@ impl MessageAppender<'_> {
                 let table = &self.broker.half_messages;
                 Ok(table.finish_undecided(half.offset, half_queue_end(self.broker)))
             }
-            // A half message this old must have been replaced by a copy. No op message records the
-            // move, so the copy was made by Apache's broker or by a slave acting as master, and
-            // does not refer to this message. Refuse the decision. Otherwise both this message and
-            // the copy could be committed, and consumers would get a duplicate.
+            // A half message that is this old and undecided must have been replaced by a copy. But
+            // no op message records the move. So the copy was made by Apache's broker or by a slave
+            // acting as master, and such a copy has no reference to its original. Refuse the
+            // decision. Otherwise both the original and the copy could be committed, and consumers
+            // would get a duplicate.
             HalfMessageState::Open => Err(RequestError::system_error(
                 "this half message was replaced by a copy: only the answer to a check counts",
             )),
@@ -313,9 +314,10 @@ fn properties_of_copy<'a>(
         }
         HalfMessageMoveReason::Forward => lossy(half.copied_properties(unchanged_check_times)),
         HalfMessageMoveReason::GiveUp => {
-            // `copied_properties` adds the offset of the original half message. If the producer
-            // decides the transaction late, that offset lets the broker refuse to resume checking
-            // the copy. If the offset makes the properties too long, keep the old properties.
+            // `copied_properties` adds the offset of the original half message. With that offset,
+            // the broker can later see that the producer has decided the transaction after all, and
+            // refuse a request to resume the checks. If the offset makes the properties too long,
+            // keep the old properties.
             let copied = half.copied_properties(unchanged_check_times);
             if copied.len() <= MAX_PROPERTIES_BYTES {
                 lossy(copied)

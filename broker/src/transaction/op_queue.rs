@@ -70,7 +70,8 @@ pub(super) fn first_op_after(store: &MessageStore, half_offset: i64) -> i64 {
         return low;
     };
 
-    // The same holds if the half message has been deleted.
+    // A half message that has been deleted has no known position either, so again any op message
+    // may refer to it.
     if half_offset < store.min_offset(TRANS_HALF_TOPIC, QUEUE_ID) {
         return low;
     }

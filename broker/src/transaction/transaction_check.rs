@@ -68,10 +68,12 @@ const RESPONSE_MEMORY_SHARES: usize = 8;
 /// A producer with this many unsent bytes is too busy to be asked, even if
 /// [`RESPONSE_MEMORY_SHARES`] would allow more on a broker with a large memory budget.
 const MAX_UNSENT_BYTES: usize = 16 << 20;
-/// The number of [shares](RESPONSE_MEMORY_SHARES) of the response memory that may be in use before
-/// slow producers are skipped. From then on, only producers that have read their earlier checks are
-/// asked. Checks for gRPC producers may fill only half of that memory, so a few producers that read
-/// nothing would otherwise leave no room for the others.
+/// Once this many [shares](RESPONSE_MEMORY_SHARES) of the response memory are in use, the broker
+/// asks only producers that have read their earlier check requests.
+///
+/// The threshold is low because check requests for gRPC producers may fill only half of the
+/// response memory. A few producers that read nothing could otherwise fill that half, and leave no
+/// room for the other producers.
 const SHARES_FOR_SLOW_PRODUCERS: usize = 2;
 
 /// How long to wait until copies of half messages are on disk.
@@ -190,7 +192,8 @@ impl TransactionCheckService {
         }
 
         if !table.is_loaded() {
-            // This state refers to the previous table, so discard it.
+            // The waiting messages and the users' shares refer to the previous table of half
+            // messages, so discard them.
             worker.waiting = WaitingHalfMessages::default();
             self.state.transaction_shares.clear();
 
@@ -400,7 +403,8 @@ impl TransactionCheckService {
             discard(&self.state, half).inspect_err(|_| table.undo_finish(undo))?;
             self.state.store.drive();
         } else {
-            // This is a copy whose original is already finished, so only close the copy.
+            // `half` is a copy of a half message whose transaction has already ended. So append no
+            // op message, and only record in the table that the copy is no longer open.
             table.mark_moved(half.offset, end);
         }
         Ok(true)
@@ -447,8 +451,9 @@ impl TransactionCheckService {
             store.delete_expired_now();
         }
 
-        // When `can_release` returns false, it also requests another call of this function. Discard
-        // that request to avoid a busy loop; retention asks again in its next round.
+        // If `can_release` has returned false, it has also requested another run of
+        // `release_log_before`. Discard that request to avoid a busy loop. Retention asks again in
+        // its next round.
         table.take_release_request();
         Ok(())
     }
@@ -538,8 +543,9 @@ impl TransactionCheckService {
         // copies.
         let half_queue_end = store.max_offset(TRANS_HALF_TOPIC, 0);
 
-        // `min_offset` limits how many messages may follow a waiting message. A waiting message
-        // before that offset is copied forward.
+        // A waiting message holds back the consumer offset, so only a limited number of messages
+        // may follow that message. A waiting message before `min_offset` exceeds that limit, and is
+        // copied to the end of the half queue.
         waiting.begin_round();
         let round = CheckRound {
             params,
@@ -961,8 +967,9 @@ impl TransactionCheckService {
     fn choose_producer(&self, half: &HalfMessage<'_>, check_number: i32) -> ProducerAvailability {
         let clients = &self.state.clients;
 
-        // The check number drives the rotation. Adding the message's offset makes different
-        // messages begin with different producers.
+        // Successive checks of a message go to different producers, because the check number
+        // selects the producer. The message's offset is added, so that different messages begin
+        // with different producers.
         let rotation = half
             .offset
             .original_queue_offset

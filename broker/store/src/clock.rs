@@ -78,10 +78,12 @@ pub(crate) struct ClockStepDetector {
 const SMALLEST_STEP_MS: i64 = 60_000;
 
 impl ClockStepDetector {
-    /// Returns by how many milliseconds the wall clock was set forward since the last call, or
-    /// `None` if there is no step to report. If the clock was set back, the result is negative. A
-    /// backward step is reported only up to the amount by which the clock had been set forward
-    /// before.
+    /// Returns by how many milliseconds the wall clock was set since the last call: a positive
+    /// number if it was set forward, and a negative number if it was set back. Returns `None` if
+    /// there is no step to report.
+    ///
+    /// A backward step is reported only as far as it undoes earlier forward steps. For example,
+    /// after a step of +1 hour, a step of -3 hours is reported as -1 hour.
     pub(crate) fn detect_step(&mut self, now_ms: i64, monotonic: Duration) -> Option<i64> {
         let monotonic_ms = i64::try_from(monotonic.as_millis()).unwrap_or(i64::MAX);
         let difference = now_ms.saturating_sub(monotonic_ms);

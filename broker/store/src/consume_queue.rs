@@ -501,8 +501,9 @@ impl ConsumeQueueStore {
     ) {
         let units_per_file = (self.file_size / UNIT as u64) as i64;
 
-        // Padding keeps the units before the gap readable. If all those units have expired, padding
-        // is worthwhile only up to the size of one file.
+        // Choose the largest gap that is padded with fillers. The purpose of padding is to keep the
+        // units before the gap readable. If all those units have expired, pad only a gap of at most
+        // one file's worth of units.
         let has_unexpired_units = queue.min_offset.load(Ordering::Relaxed) < end_offset;
         let max_gap = if has_unexpired_units {
             MAX_FILLER_GAP
@@ -663,7 +664,7 @@ impl ConsumeQueueStore {
                 .map(|found| match found {
                     // A zeroed unit says nothing about its record, and is rebuilt when it is read.
                     Some((_, unit)) => unit.is_written() && (unit.phy_offset as u64) < log_min,
-                    // Only fillers remain.
+                    // There are only fillers from `offset` to the end of the queue.
                     None => true,
                 })
         };

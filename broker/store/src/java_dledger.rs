@@ -509,7 +509,8 @@ fn read_entry(
     let body_len = u64::from(frame.frame_len) - FRAME_HEADER as u64;
     file.take(body_len).read_to_end(body)?;
 
-    // The library's own checksum fields are always 0, so check the record instead.
+    // The DLedger library always leaves the checksum fields of its header at 0. So verify the entry
+    // with the checksum of its record instead.
     let is_whole =
         body.len() as u64 == body_len && record::is_valid(body, position + FRAME_HEADER as u64);
     Ok(is_whole.then(|| RaftFrameHeader {

@@ -58,7 +58,7 @@ pub struct DurableCommitLogRange {
 /// Log positions that the broker has saved in its store.
 struct SavedLogEnds {
     synced: u64,
-    /// Only meaningful in a dledger group.
+    /// The position up to which the log is committed. Only meaningful in a dledger group.
     committed: u64,
 }
 

@@ -108,7 +108,8 @@ fn known_min_end(
     let unsynced_limit = config.max_unflushed_bytes + config.tail_cache_bytes as u64;
     let synced_by_limit = min_end_by_files.saturating_sub(unsynced_limit);
 
-    // The saved offsets, the checkpoint and `previous_stop` each give another lower bound.
+    // Three more positions are known to be synced: one each from the saved offsets, the checkpoint
+    // and `previous_stop`. Return the highest of all four.
     let synced_by_offsets = saved_offsets.map_or(0, |offsets| offsets.dispatch_synced_phy_offset);
     let synced_by_checkpoint = scan_start_by_timestamp(log, checkpoint)?;
 
@@ -289,9 +290,9 @@ fn scan_start_by_timestamp(
                 candidate_starts.push(segment.base_offset);
                 last_candidate_timestamp = time;
             }
-            // The file is too new, or was written after the clock was set back. The guard checks
-            // that the first record is complete, so that its timestamp can be trusted. In that
-            // case, no later file is a candidate either.
+            // The file's first record is complete, so its timestamp can be trusted. That timestamp
+            // shows that the file is too new, or was written after the clock was set back. So
+            // neither this file nor any later one is a candidate.
             Some(_) if is_valid_scan_start(log, segment.base_offset)? => break,
             // The first record is incomplete, so its timestamp means nothing.
             _ => {}
@@ -585,9 +586,9 @@ impl Recovery<'_> {
         mut ranges: CheckpointedRanges,
         queue_start: u64,
     ) -> Result<(), StoreError> {
-        // A replay that trusts the queues starts no earlier than where they were last synced. It
-        // starts earlier only if queues are missing, and then rebuilds all queues from the start of
-        // the log. In that case, no entry has to be on disk.
+        // Normally the replay starts at or after the position up to which the queues were synced.
+        // It starts earlier only if queues are missing, and it then rebuilds all queues from the
+        // start of the log. In that case, the queues are not expected to have any entries yet.
         let rebuilds_all_queues = queue_start < saved_offsets.dispatch_synced_phy_offset;
         if rebuilds_all_queues {
             return Ok(());
@@ -605,7 +606,8 @@ impl Recovery<'_> {
     /// the end of the entries that are known to be committed. Other logs have no limit
     /// (`u64::MAX`).
     fn committed_end(&self, saved_offsets: Option<&CrashRecoveryCheckpoint>) -> u64 {
-        // The previous process dispatched only committed entries, so all of those count too.
+        // The previous process dispatched only committed entries, so everything that it has
+        // dispatched is known to be committed.
         let dispatched_end = saved_offsets.map_or(0, |offsets| offsets.dispatched_phy_offset);
         match self.config.raft_log {
             Some(raft_log) => raft_log.committed_phy_offset.max(dispatched_end),
@@ -720,8 +722,8 @@ impl Recovery<'_> {
         position: u64,
         record: &StoredRecord<'_>,
     ) -> Result<(), StoreError> {
-        // Units that point to this record or beyond are obsolete, because these records are being
-        // read again.
+        // The replay adds this record and all later ones to their queues again. So any existing
+        // queue entries (*units*) that point to these records are obsolete.
         self.queues.set_obsolete_from(position);
         if record::enters_queue(record.sys_flag) {
             dispatch_to_queues(self.queues, record, self.config)?;
@@ -966,9 +968,9 @@ fn gather_inputs(
         min_phy_offset: log.min_offset(),
         last_segment_end: log.last_end(),
         was_clean_shutdown,
-        // `count` counts only the ordinary queues. `count_on_disk` adds 1 for the shared index of
-        // the light queues (LMQ). A `queue_count` of 0 tells recovery that the ordinary queues may
-        // have been lost, so the shared index alone must not raise the count to 1.
+        // Recovery takes a `queue_count` of 0 as a sign that the ordinary queues may have been
+        // lost. But `count_on_disk` also counts the shared index of the light queues (LMQ) as one
+        // queue. So use 0 if there is no ordinary queue, even if that index exists.
         queue_count: match queues.count() {
             0 => 0,
             _ => queues.count_on_disk() as u64,

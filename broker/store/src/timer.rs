@@ -332,7 +332,7 @@ impl TimerIndex {
             let mut period_file = TimerIndexPeriodFile {
                 // An incomplete entry at the end is not counted, and will be overwritten.
                 entry_count: file_len / ENTRY_BYTES as u64,
-                // The previous user of the file may have left entries in the page cache.
+                // The previous process may have written entries without syncing them.
                 needs_fsync: true,
                 ..TimerIndexPeriodFile::default()
             };

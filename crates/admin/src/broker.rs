@@ -160,8 +160,9 @@ impl AdminClient {
 
         match self.json(broker, request).await {
             Err(error) if error.code() == Some(response_code::SYSTEM_ERROR) => {
-                // Send a probe request that needs the same permission as the first request, and can
-                // fail for no other reason.
+                // `SYSTEM_ERROR` means either an empty counter or denied access. To find out which,
+                // send a probe request that needs the same permission, and that returns
+                // `SYSTEM_ERROR` only if access is denied.
                 let probe = RemotingCommand::request(request_code::GET_COLD_DATA_FLOW_CTR_INFO);
                 match self.call(broker, probe).await {
                     // The probe was denied too, so the first error was a denial.

@@ -24,8 +24,9 @@ use crate::paging::{MetadataPageAssembler, MetadataPagingStep, MetadataTablePage
 /// The number of rows to request per page when a broker's table is read in pages. A page of this
 /// size fits into a frame, even if its rows have the longest possible names.
 const PAGE_SIZE: usize = 2_000;
-/// The number of topics or groups that one request creates. A batch of this size fits into a
-/// broker's memory limit for decoding, and is created well within the request timeout.
+/// The maximum number of topics or groups that one request creates. A batch of this size stays
+/// within the broker's memory limit for decoding a request, and the broker creates all of its
+/// entries well within the request timeout.
 pub(crate) const BATCH_SIZE: usize = 1_000;
 /// How long a read request waits for one name server before the request is also sent to the next
 /// name server. The delay is short because brokers make such requests on behalf of clients, which

@@ -168,7 +168,8 @@ fn newest_copy<'a>(
         .copies
         .iter()
         .filter(|(_, copy)| has_same_origin(copy, message))
-        // On the message's own broker, only a later record can be a copy of the message.
+        // A retry or dead letter is stored after the message. So on the message's own broker, skip
+        // the message itself and all earlier records.
         .filter(|(holder, copy)| holder != broker_name || store_order(copy) > store_order(message))
         .max_by_key(|(_, copy)| store_order(copy))
 }
@@ -209,7 +210,8 @@ fn consumption_state(
         } else if failed_copies.is_complete {
             State::ConsumedAfterRetry
         } else {
-            // This retry may have failed too, and the search may have missed the next copy.
+            // The retry is committed, but it may have failed too. The search was incomplete, so it
+            // may have missed the copy that such a failure leaves.
             State::Committed
         };
         let location = MessageCopyLocation {
@@ -294,10 +296,11 @@ impl AdminClient {
         )
         .await;
 
-        // A message's retries and dead letters are found through the broker's index. `index_lookup`
-        // tests that index by looking up the message itself. If the lookup finds nothing, for
-        // example because the message has no unique key or the broker has no index, the search for
-        // retries and dead letters counts as incomplete.
+        // Retries and dead letters are found through the broker's message index, so finding none
+        // proves nothing unless that index works. `index_lookup` tests the index by looking up the
+        // message itself. That lookup finds nothing if, for example, the message has no unique key
+        // or the broker has no index. The search for retries and dead letters then counts as
+        // incomplete.
         let is_indexed = index_lookup.is_ok_and(|messages| !messages.is_empty());
 
         let describe_consumption = |group: String| async move {
@@ -309,7 +312,8 @@ impl AdminClient {
             let stats = stats.ok();
             let members = members.ok().flatten();
 
-            // Search for copies only after reading `stats`, as `consumption_state` requires.
+            // Search for retries and dead letters only after reading the offsets in `stats`. In the
+            // opposite order, a message that fails in between would look consumed.
             let mut failed_copies = self
                 .failed_copies(broker_name, address, &group, message, stats.as_ref())
                 .await;

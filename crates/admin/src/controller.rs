@@ -104,8 +104,8 @@ impl AdminClient {
     async fn find_controller(&self, group: &str) -> Result<String> {
         let request = sync_state_request(&[group.to_owned()]);
         match self.read_controller(request).await {
-            // A server that is too busy for read requests may still accept a change request,
-            // because the server limits the two kinds of request separately.
+            // Use the server even if it has answered the read request with `SYSTEM_BUSY`. It limits
+            // read requests and change requests separately, so it may still accept the change.
             Ok((address, _))
             | Err(AdminError::Refused {
                 address,

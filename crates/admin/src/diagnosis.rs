@@ -22,7 +22,7 @@ const MAX_NAMED: usize = 6;
 pub enum ConsumerDiagnosisSeverity {
     /// The finding prevents messages from being consumed.
     Problem,
-    /// The finding may be intentional.
+    /// The finding is worth knowing, but may be intended or harmless.
     Note,
 }
 
@@ -560,8 +560,8 @@ fn check_member(
             values.push((longest_ms / 1000).to_string());
         }
 
-        // While the group has a backlog, a member may neglect one queue because it is busy with
-        // other queues. A blocked queue is then only a note.
+        // A blocked queue is normally a problem. But a group that is slow or catching up may simply
+        // be busy with its other queues, so the finding is then only a note.
         let has_backlog = matches!(
             evidence.trend.pace,
             ConsumerPace::Slow | ConsumerPace::CatchingUp

@@ -86,8 +86,9 @@ impl AdminClient {
     ///
     /// # Errors
     ///
-    /// Fails if the parent topic is not of the type `LITE`. Also fails if a master does not respond
-    /// and no other master reports that master's queue count.
+    /// Fails if the parent topic is not of the type `LITE`. Choosing the queue needs the number of
+    /// queues in every broker group, so the call also fails if a master does not respond and no
+    /// other master knows that group's number.
     pub async fn lite_topic_queue<'a>(
         &self,
         queues: &'a [(MessageQueue, String)],

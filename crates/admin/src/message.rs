@@ -142,7 +142,8 @@ pub struct MessageKeyQuery<'a> {
     pub max_count: i32,
     /// Earliest and latest store time, in milliseconds.
     pub store_time_range_ms: (i64, i64),
-    /// The index key of the oldest message of the previous page.
+    /// Where to continue when reading the results in pages: the index key of the oldest message of
+    /// the previous page. `None` requests the first page.
     pub previous_page_last_key: Option<&'a str>,
 }
 

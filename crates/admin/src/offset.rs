@@ -64,9 +64,9 @@ pub struct QueueOffsetResetResult {
     pub queue: MessageQueue,
     /// The group's offset now.
     pub new_consumer_offset: i64,
-    /// The queue's offsets before the reset, and the target offset. This field is set only if this
-    /// client has performed the reset itself, because the broker declined to reset an offline
-    /// group.
+    /// The queue's offsets before the reset, and the target offset. Older brokers cannot reset an
+    /// offline group, so this client then commits the new offsets itself. The field is set only in
+    /// that case.
     pub offline_old_and_target_offsets: Option<(OffsetWrapper, i64)>,
 }
 

@@ -72,8 +72,9 @@ pub async fn send_to(
         .invoke(address, request, SEND_TIMEOUT)
         .await?;
 
-    // The three codes in the second arm mean that the message is stored, but less durably than
-    // configured. They are returned as a send status, not as an error.
+    // `FLUSH_DISK_TIMEOUT`, `FLUSH_SLAVE_TIMEOUT` and `SLAVE_NOT_AVAILABLE` mean that the message
+    // is stored, but less durably than configured. They are returned as a send status, not as an
+    // error.
     let status = match response.code {
         response_code::SUCCESS => SEND_OK,
         response_code::FLUSH_DISK_TIMEOUT
@@ -140,12 +141,13 @@ pub fn publish_queues(route: &TopicRouteData, topic: &str) -> Vec<(MessageQueue,
 }
 
 impl AdminClient {
-    /// Returns a topic's number of write queues in every broker group, including groups that are
-    /// currently absent.
+    /// Returns a topic's number of write queues in every broker group. Each master stores the
+    /// counts of all groups, so the result also covers groups that are currently down.
     ///
-    /// `queues` is the result of [`publish_queues`]. `has_fixed_key_mapping` gets one master's
-    /// config of the topic, and says whether the topic maps its keys to fixed queues. If it returns
-    /// false for every master, the result is `None`. The call fails only if no master responds.
+    /// `queues` is the result of [`publish_queues`]. `has_fixed_key_mapping` is called with each
+    /// master's config of the topic, and says whether the topic maps its keys to fixed queues. If
+    /// it returns false for every master, the result is `None`. The call fails only if the requests
+    /// to all masters fail.
     pub async fn order_queues(
         &self,
         queues: &[(MessageQueue, String)],

@@ -366,10 +366,10 @@ impl<T: Default> RunningMessageSearch<T> {
             cursor.unread_end_offset = cursor.min_offset;
         }
 
-        // A search can continue where an earlier search has stopped. The new search then begins at
-        // `to_ms`, the store time that the earlier search had reached. Several messages may have
-        // that store time, so skip as many of them as the earlier search has read. `position` holds
-        // the store time of the current message, and counts the messages with that time so far.
+        // If this search resumes an earlier one, it starts at `to_ms`, the store time at which the
+        // earlier search stopped. Several messages can have that store time, and the earlier search
+        // has already read some of them. `position` counts the messages with the current store
+        // time, so that those already read can be skipped.
         self.position.advance(message.store_timestamp);
         let was_read_earlier = self.position.store_ms == self.criteria.to_ms
             && self.position.read_count <= self.criteria.already_read_count_at_to_ms;

@@ -23,7 +23,8 @@ const TOPICS: PagedTableSpec = PagedTableSpec {
 /// updated for only some brokers. The `orderConf` lists each broker's number of write queues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OrderConfUpdateMode {
-    /// The entries of other brokers are removed, because the change applies to the whole cluster.
+    /// The entries of other brokers are removed. Use this if the change lists every broker that
+    /// should have the topic.
     Replace,
     /// The entries of other brokers are kept.
     Merge,

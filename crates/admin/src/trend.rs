@@ -22,7 +22,8 @@ pub const MIN_PACE_WINDOW: Duration = Duration::from_secs(12);
 const MIN_SAMPLE_SPACING_MS: i64 = 2_000;
 /// The window over which rates are averaged, if the samples reach back that far.
 const RATE_WINDOW_MS: i64 = 30_000;
-/// Samples older than this are dropped, but the two newest samples are always kept.
+/// The maximum age of a sample in the history. The two newest samples are kept regardless of their
+/// age, because computing a rate needs two samples.
 const MAX_WINDOW_MS: i64 = 120_000;
 /// The minimum lag, in messages, at which a group is reported as slow or stalled.
 pub const MIN_LAG: i64 = 10;
@@ -135,8 +136,11 @@ struct OffsetChange {
 
 impl OffsetChange {
     /// Whether the group is behind: at the end of the window, it has not yet consumed the backlog
-    /// that it had at the start of the window. A burst within the window does not make the group
-    /// behind, and neither does the lag that builds up between two commits.
+    /// that it had at the start of the window, and its lag is at least [`MIN_LAG`].
+    ///
+    /// Only that old backlog has to be consumed. So a burst of new messages within the window does
+    /// not make the group count as behind, and neither does the lag that builds up between two
+    /// commits.
     fn is_behind(&self) -> bool {
         self.consumed < self.lag_before && self.lag_after >= MIN_LAG
     }
@@ -289,7 +293,8 @@ impl ConsumerGroupHistory {
     /// A *window* is the time from an earlier sample to the newest sample. A group is *behind* in a
     /// window if it has not yet consumed the backlog that it had at the start of that window.
     fn pace(&self) -> ConsumerPace {
-        // The result depends mainly on the shortest window that lasts at least `MIN_PACE_WINDOW`.
+        // Judge the pace by the most recent window that lasts at least `MIN_PACE_WINDOW`. Longer
+        // windows are consulted only to confirm that the group is slow.
         let Some((_, start_sample)) = self.pace_windows().next() else {
             return ConsumerPace::Unknown;
         };
@@ -306,10 +311,10 @@ impl ConsumerGroupHistory {
         // unless they receive most of the new messages.
         let flowing = self.flowing_change_since(start_sample);
         if !flowing.is_behind() {
-            // The group has consumed its old backlog, which normally means that it keeps up. But a
-            // slow group also consumes its old backlog if the window is long, or if the group has
-            // only just become slow. A large, growing lag hints at such a group, so the pace is
-            // then unknown.
+            // The group has consumed the backlog that it had at the start of the window. That does
+            // not prove that it keeps up: a slow group can do so too, if the window is long or the
+            // old backlog was still small. So if the lag is large and growing, report the pace as
+            // unknown.
             return if flowing.has_large_growing_lag() {
                 ConsumerPace::Unknown
             } else {
@@ -331,12 +336,14 @@ impl ConsumerGroupHistory {
     }
 
     /// Whether any window of samples proves that the group consumes more slowly than its producers
-    /// send, even if late commits are taken into account.
+    /// send.
     ///
     /// The messages that were consumed during the last `COMMIT_INTERVAL` may not be committed yet.
-    /// So even a fast group may appear to consume only a fraction (`committed_share`) of the
-    /// producers' rate. All windows are tried, because a longer window has a fraction closer to 1,
-    /// and so detects a smaller shortfall.
+    /// So even a group that keeps up may appear to reach only a fraction (`committed_share`) of the
+    /// producers' rate. Only a rate below that fraction proves slowness.
+    ///
+    /// The fraction approaches 1 as the window gets longer, so a long window can expose a group
+    /// that is only slightly too slow. For this reason, the longer windows are tried as well.
     fn has_window_that_proves_slowness(&self) -> bool {
         self.pace_windows().any(|(window_ms, start_sample)| {
             let change = self.flowing_change_since(start_sample);

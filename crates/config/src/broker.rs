@@ -162,7 +162,7 @@ keys! {
     AtStart "messageDelayLevel" message_delay_level: String = "1s 5s 10s 30s 1m 2m 3m 4m 5m 6m 7m 8m 9m 10m 20m 30m 1h 2h".to_owned(), "The delays of the delay levels, separated by spaces. The first value is the delay of level 1. The units are `s`, `m`, `h` and `d`.";
     AtStart "timerWheelEnable" timer_wheel_enable: bool = true, "Enables timer messages, for which a 5.x client can choose any delivery time. If false, new timer messages are rejected, and those that are already waiting are kept.";
     AtStart "timerPrecisionMs" timer_precision_ms: i32 = 1_000 => 100..=1_000, unit: "milliseconds", "The precision of timer messages: 100, 200, 500 or 1000 milliseconds. Other values are rounded down to one of these. A message's delivery time is rounded up to a multiple of the precision.";
-    AtStart "timerRocksDBEnable" timer_rocksdb_enable: bool = false, "Set this if Apache's broker kept its timer messages in RocksDB. This broker cannot read RocksDB. With this key, it uses the CommitLog and the key index instead to find out which timer messages have been delivered. See docs/migration.md.";
+    AtStart "timerRocksDBEnable" timer_rocksdb_enable: bool = false, "Set this if Apache's broker kept its timer messages in RocksDB. This broker cannot read RocksDB. If this is true, the broker reads the CommitLog and the key index to find out which timer messages have been delivered. See docs/migration.md.";
     Dynamic "timerMaxDelaySec" timer_max_delay_sec: i32 = 259_200 => 0..=MAX_I32, unit: "seconds", "The maximum delay of a timer message, in seconds.";
     Dynamic "recallMessageEnable" recall_message_enable: bool = false, "Allows producers to recall a timer message until it is due.";
     AtStart "timerRollWindowSlot" timer_roll_window_slot: i32 = 172_800 => 2..=604_740, unit: "slots", "Apache's timer wheel schedules a message at most this many slots ahead. A message that is due later is put into an earlier slot, and rolled forward from there. This key affects only the timer files that are written for Apache's broker.";
@@ -1015,8 +1015,9 @@ impl ConfigKeyDefinition<BrokerConfig> {
         match self.type_name {
             "int" | "long" => Some(default),
             "boolean" => Some("false".to_owned()),
-            // Silently using a different port or flush mode would be dangerous. So fall back to the
-            // default only if the first word of the invalid value equals the default.
+            // For other types, such as a port or the flush mode, silently using a value that the
+            // user did not intend would be dangerous. So use the default only if the invalid value
+            // begins with it, as when a comment follows the value.
             _ => (invalid_value.split_whitespace().next() == Some(default.as_str()))
                 .then_some(default),
         }
@@ -1307,7 +1308,8 @@ pub fn merge_file<'a>(
             .collect(),
     };
 
-    // Parse again, so that the line numbers refer to `lines`.
+    // Parse `lines` instead of using `original`, whose line numbers are wrong if the file was
+    // rewritten above.
     let entries = Properties::parse(lines.join("\n").as_bytes())?;
     for (key, value) in changes {
         let new_line = properties::write([(key, value)]).trim_end().to_owned();

@@ -96,8 +96,9 @@ impl Mounts {
         self.0.iter().any(|point| directory.starts_with(point))
     }
 
-    /// Finds a mount point that was probably meant to hold the store: it is named `store` or
-    /// `data`, but lies outside the directory `store`.
+    /// Finds a volume that the user probably meant for the store, but that the store does not use.
+    /// That is a mount point whose name is "store" or "data", and that is not within the path
+    /// `store`.
     pub fn unused_store_volume(&self, store: &Path) -> Option<&Path> {
         let is_for_store = |point: &&Path| {
             (point.ends_with("store") || point.ends_with("data")) && !point.starts_with(store)

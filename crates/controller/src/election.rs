@@ -26,8 +26,8 @@ use crate::{MAX_GROUPS, MAX_MEMBERS};
 /// A requested switchover that has not begun within this time is dropped.
 const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// If the controller hears nothing from a master for this many election timeouts, the master is
-/// replaced even if its slaves can still reach it. The reason is that a master that cannot reach
-/// the controller cannot register with the name servers either.
+/// replaced even if its slaves can still reach it. The controller runs in the name servers, so such
+/// a master cannot register with the name servers either.
 const CUT_OFF_TIMEOUTS: u32 = 2;
 /// If an election is forced while some member has not reported, the group's epoch and state version
 /// both jump by this amount. The absent member may have seen higher numbers that the name servers
@@ -397,7 +397,7 @@ impl Controller {
             return Err(ControllerAdminError::UnknownGroup(group.to_owned()));
         }
 
-        // Choose the successor, which must be running.
+        // Choose the member to promote, which must be running.
         let group_state = view.current_state();
         let master = group_state.and_then(|group_state| view.working_master(group_state));
         let successor = match target {
@@ -637,9 +637,9 @@ impl<'a> BrokerGroupElectionView<'a> {
             .then_some(ElectionReason::MasterResigned)
     }
 
-    /// Whether the group is stuck with a master that is unable to serve. This is the case if the
-    /// master is the only member that is eligible for election, and no other member can catch up
-    /// with the master.
+    /// Whether the master cannot serve, and no member can replace it without a possible loss. The
+    /// master has resigned, but was elected again for lack of a successor. No eligible member can
+    /// serve, and no slave is following the master, so none will catch up.
     fn is_master_stuck(&self) -> bool {
         self.current_state().is_some_and(|row| {
             let could_take_over = |report: &ReplicaHeartbeat| {
@@ -693,9 +693,9 @@ impl<'a> BrokerGroupElectionView<'a> {
     /// A sort key that is greatest for the member with the most complete log. The lower id wins a
     /// tie.
     fn log_rank(&self, report: &ReplicaHeartbeat) -> impl Ord + use<> {
-        // A master ranks above the slaves of its epoch, whatever offsets they report. A slave's log
-        // is never longer than the master's log. It can only appear longer, if the slave's last
-        // heartbeat is more recent than the master's.
+        // A master ranks above the slaves of its epoch, whatever offsets they report, because a
+        // slave's log is never longer than its master's. A slave can still report a higher offset,
+        // if its last heartbeat is more recent than the master's.
         let is_leading = report.activity == ReplicaActivityInEpoch::Leading;
         let epoch = if is_leading {
             report.seen_epoch
@@ -781,7 +781,7 @@ impl<'a> BrokerGroupElectionView<'a> {
                 let is_requested = requested_id == Some(report.id);
                 let has_resigned = resigned_id == Some(report.id);
 
-                // The criteria, most important first.
+                // The tuple is the sort key, with the most important criterion first.
                 (
                     report.may_lead,
                     is_requested,
@@ -892,7 +892,8 @@ impl<'a> BrokerGroupElectionView<'a> {
         if let Some(state) = self.current_state()
             && reason.is_clean()
         {
-            // A member leaves if it is dead, or may have lost messages (is not *eligible*).
+            // An in-sync member is marked as leaving if it is not running, or if it is not
+            // *eligible*, which means that it may have lost messages.
             let is_alive_and_eligible = |id: &ReplicaId| {
                 self.live_heartbeats()
                     .any(|heartbeat| heartbeat.id == *id && is_eligible(state, heartbeat))
@@ -956,9 +957,9 @@ impl<'a> BrokerGroupElectionView<'a> {
         if state.in_sync.len() >= replicas {
             ids.rfind(is_surplus)
         } else {
-            // While the in-sync set has fewer than `replicas` members, a member that is not running
-            // may just be down temporarily. So only the member with the highest id may be removed
-            // as surplus.
+            // Too few members are in sync, so a member that is not running may be one that the
+            // group still needs, and only down temporarily. Consider only the member with the
+            // highest id for removal.
             ids.next_back().filter(is_surplus)
         }
     }

@@ -218,9 +218,10 @@ impl ReplicaStateMachine {
     /// Estimates the number of members in the group. The member reports this estimate if no group
     /// size is configured.
     fn inferred_replica_count(&self, log: &Range<u64>) -> usize {
-        // A store that was written outside of controller mode most likely had a peer, whose log may
-        // be longer. The first election must wait for that peer. So report at least two members.
-        // Ids start at 1, so the member's own id is a lower bound too.
+        // A log with messages but without a log id was written outside of controller mode. Its
+        // broker most likely had a master or a slave, whose log may be longer. Report at least two
+        // members, so that the first election waits for that other broker. Member ids count from 1,
+        // so the group also has at least as many members as this member's id.
         let is_foreign = self.persisted_state.log_id.is_none() && !log.is_empty();
         let id = usize::try_from(self.id()).unwrap_or(0).min(MAX_MEMBERS);
         let min_count = if is_foreign { id.max(2) } else { 1 };
@@ -244,8 +245,9 @@ impl ReplicaStateMachine {
     ) {
         use ReplicaActivityInEpoch::{MasterRefused, MasterSilent};
 
-        // The controller has received `sent_heartbeat`, which supersedes all earlier heartbeats. So
-        // the controller may act on a lost master only if `sent_heartbeat` itself reports one.
+        // The controller has received `sent_heartbeat`, and acts only on a member's latest
+        // heartbeat. So an earlier report that the master is lost no longer counts, unless
+        // `sent_heartbeat` repeats it.
         self.has_reported_master_lost =
             matches!(sent_heartbeat.activity, MasterRefused | MasterSilent);
 
@@ -340,9 +342,10 @@ impl ReplicaStateMachine {
         is_elected: bool,
         now: Duration,
     ) {
-        // In a clean election, the controller relies on the winner having all confirmed messages.
-        // The controller picks the winner based on heartbeats. If this member has truncated its log
-        // since its heartbeat, the member is no longer trusted, and must resign at once.
+        // A *clean* election promises that the winner has all confirmed messages. But the
+        // controller chose the winner from a heartbeat, and this member may have truncated its log
+        // since then. The member is then no longer trusted to have those messages, so it must
+        // resign at once if it has won.
         let must_resign = state.election.reason.is_clean() && !self.persisted_state.is_trusted;
         self.last_sent_heartbeat.activity = if !is_elected {
             ReplicaActivityInEpoch::Waiting
@@ -355,9 +358,12 @@ impl ReplicaStateMachine {
         self.last_heard_from_master_at = now;
     }
 
-    /// Adopts a group state that another member has seen. The state is ignored unless it has a
-    /// later epoch and names a master other than this member. In this way, a member that cannot
-    /// reach the controller can still follow the new master and forward client requests to it.
+    /// Adopts a group state that came from another member instead of the controller. In this way, a
+    /// member that cannot reach the controller can still follow a new master and forward client
+    /// requests to it.
+    ///
+    /// The state is adopted only if it has a later epoch than the known state of the same log, and
+    /// names another member as the master.
     pub fn learn(&mut self, state: BrokerGroupState, now: Duration) {
         let is_later =
             |known: &BrokerGroupState| known.log_id == state.log_id && known.epoch < state.epoch;
@@ -411,8 +417,9 @@ impl ReplicaStateMachine {
         is_current
     }
 
-    /// Allows slaves to connect. The master may serve once its confirm offset has reached the start
-    /// of the epoch.
+    /// Starts to lead `epoch`, which allows slaves to connect. The master may serve clients once
+    /// its confirm offset has reached the start of the epoch, that is, once the in-sync slaves have
+    /// the log of all earlier epochs.
     pub fn lead(&mut self, epoch: u64, now: Duration) {
         if let Some(state) = &self.broker_group_state
             && self.assignment() == AssignedReplicaRole::Lead(epoch)
@@ -452,7 +459,8 @@ impl ReplicaStateMachine {
         })
     }
 
-    /// Whether the log up to `end` has reached every member that could be elected after this epoch.
+    /// Whether every member that could be elected as the next master has the log up to `end`.
+    /// Returns false unless this member is the master of `epoch`.
     pub fn is_replicated(&mut self, epoch: u64, end: u64) -> bool {
         self.tracker(epoch)
             .is_some_and(|tracker| tracker.update_watermarks(1).confirm_offset >= end)
@@ -513,10 +521,10 @@ impl ReplicaStateMachine {
 
     /// Whether this member may truncate its log to drop messages that the master lacks.
     ///
-    /// Truncation is allowed if this log has an id, which means that the log was written in
-    /// controller mode. A log without an id may hold acknowledged messages that the master never
-    /// saw. Such a log is truncated only after an unclean election, because that election has
-    /// compared it with the master's log.
+    /// A log that has a log id was written in controller mode, and may always be truncated. A log
+    /// without an id may hold acknowledged messages that the master never saw. Such a log may be
+    /// truncated only after an *unclean* election, which does not guarantee that the master has
+    /// every acknowledged message. That election has already compared this log with the master's.
     pub fn may_truncate(&self) -> bool {
         let was_compared = |state: &BrokerGroupState| !state.election.reason.is_clean();
         self.persisted_state.log_id.is_some() || self.state().is_some_and(was_compared)
@@ -565,8 +573,12 @@ impl ReplicaStateMachine {
         self.follows(epoch) && !self.has_reported_master_lost
     }
 
-    /// Records the confirm offset that the master sent on the current connection. `end` is the end
-    /// of the slave's own log. The slave becomes trusted once its log has caught up.
+    /// Marks this slave as trusted (certain to have all confirmed messages) if it has caught up
+    /// with the master of `epoch`. For that, the slave's log must reach both `confirm` and the
+    /// start of the latest epoch.
+    ///
+    /// `confirm` is the confirm offset that the master sent on the current connection. `end` is the
+    /// end of the slave's log.
     pub fn apply_master_confirm_offset(&mut self, epoch: u64, confirm: u64, end: u64) {
         let is_caught_up = end >= confirm.max(self.epochs.last_start());
         self.persisted_state.is_trusted |= is_caught_up && self.follows(epoch);

@@ -9,13 +9,14 @@ use tracing_subscriber::fmt::format::Writer;
 
 /// The maximum length of a line's message, in bytes.
 pub(crate) const MAX_MESSAGE_BYTES: usize = 4_096;
-/// The maximum length of any other field's value, in bytes.
+/// The maximum length of a field's value in a log line, in bytes. The line's message has a separate
+/// limit.
 pub(crate) const MAX_FIELD_BYTES: usize = 1_024;
 
 /// Splits a comma-separated list into parts that are short enough to be logged as a field without
 /// being truncated. Returns at least one part. An item that is too long becomes a part by itself.
 pub fn split_list(list: &str) -> Vec<&str> {
-    // Half of the field is left for quotes and escapes.
+    // A part may take only half of a field's maximum length, to leave room for quotes and escapes.
     const MAX_PART_BYTES: usize = MAX_FIELD_BYTES / 2;
 
     let mut parts = Vec::new();

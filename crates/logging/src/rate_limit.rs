@@ -16,8 +16,8 @@ use tracing_subscriber::registry::LookupSpan;
 pub(crate) const MAX_LINES_PER_SECOND: usize = 200;
 /// The period to which [`MAX_TOTAL_BYTES`] and [`GUARANTEED_BYTES`] apply.
 pub(crate) const VOLUME_PERIOD: Duration = Duration::from_secs(10);
-/// Once all statements together have written this many bytes in a period, each statement gets only
-/// its [`GUARANTEED_BYTES`].
+/// The limit on the bytes that all log statements together write in one [`VOLUME_PERIOD`]. Once it
+/// is reached, a statement may write only if it has not yet used its [`GUARANTEED_BYTES`].
 pub(crate) const MAX_TOTAL_BYTES: usize = 320 << 10;
 /// Each statement may write this many bytes per period, even after [`MAX_TOTAL_BYTES`] is reached.
 /// So a flood of lines cannot hide rare errors or role changes.
@@ -37,14 +37,14 @@ pub(crate) struct RateLimitedFormat<F, C> {
 /// The recent output of the log statements, measured against the limits.
 struct Usage {
     period_start: Instant,
-    /// The bytes that all statements have written in this period.
+    /// The bytes that all log statements together have written in the current `VOLUME_PERIOD`.
     total_bytes: usize,
     statements: HashMap<Identifier, StatementUsage>,
 }
 
 struct StatementUsage {
     limiter: RateLimiter,
-    /// The bytes that the statement has written in this period.
+    /// The bytes that this log statement has written in the current `VOLUME_PERIOD`.
     bytes: usize,
 }
 

@@ -20,9 +20,10 @@ const EVICTION_WINDOW: usize = 16;
 /// together. Each of them can hold about 100 KiB of an unfinished TLS handshake or HTTP/2 header
 /// block, which the memory budget does not include.
 pub const MAX_UNIDENTIFIED: usize = 2_048;
-/// On a server whose ordinary clients never identify themselves, the maximum number of such clients
-/// is the memory limit divided by this number. A connection holds about 100 KiB, so these clients
-/// take at most half of the limit.
+/// The part of the memory limit that is budgeted for each client, on a server whose ordinary
+/// clients never identify themselves. The maximum number of such clients is the memory limit
+/// divided by this number. A connection holds about 100 KiB, so these clients take at most half of
+/// the limit.
 const MEMORY_LIMIT_PER_ANONYMOUS_CLIENT: u64 = 200 << 10;
 
 /// The tasks that serve a port's connections.
@@ -239,10 +240,11 @@ impl ConnectionTaskSet {
             self.has_replaced_task |= client_ports.evict();
         }
 
-        // If no permit is free, borrow one from the reserve in two cases:
-        // - The port has only a few connections.
-        // - The new connection replaces an old one, which returns its own permit a moment later. If
-        //   the port is full, the code above has already made that replacement.
+        // The connection needs a permit for its file descriptor. If the clients' permits are used
+        // up, borrow one from the reserve in two cases:
+        // - This port has fewer than `GUARANTEED_CONNECTIONS`.
+        // - An old connection is evicted for the new one, and so returns its permit a moment later.
+        //   If the port is full, the code above has already evicted a connection.
         let mut permit = ClientPermit::acquire();
         if permit.is_none() {
             let is_guaranteed = self.tasks.len() < GUARANTEED_CONNECTIONS;

@@ -153,7 +153,8 @@ impl MemoryPool {
         !self.share_or_whole(|pool| pool.counted() > pool.limit() / 2 || pool.waiting() > 0)
     }
 
-    /// Whether callers should reserve as little as they can.
+    /// Whether memory is getting scarce: the pool is more than three quarters full, or tasks are
+    /// waiting for it. Callers should then reserve as little as they can.
     #[inline]
     pub fn is_under_pressure(&self) -> bool {
         self.share_or_whole(|pool| pool.counted() > pool.limit() / 4 * 3 || pool.waiting() > 0)
@@ -168,8 +169,8 @@ impl MemoryPool {
     /// Whether the pool's usage is far beyond its limit. In that state, all work must pause, even
     /// work that cannot reserve its memory in advance.
     ///
-    /// Reservations that wait for room cannot overdraw the pool on their own, even if each reserved
-    /// buffer is also copied once.
+    /// The threshold is so high that reservations which wait for room never reach it on their own,
+    /// even if each reserved buffer is also copied once.
     pub fn is_overdrawn(&self) -> bool {
         self.share_or_whole(|pool| pool.used() / 2 > pool.limit() + MAX_MESSAGE_BYTES)
     }
@@ -182,9 +183,11 @@ impl MemoryPool {
         reservation
     }
 
-    /// Reserves spare memory, which is memory that the caller can do without. Succeeds only if the
-    /// pool stays at most half full. If this pool is an empty share, only the whole pool has to
-    /// meet that condition.
+    /// Reserves spare memory, which is memory that the caller can do without. Succeeds only if no
+    /// task is waiting and the pool stays at most half full.
+    ///
+    /// A user's share that is still empty may become more than half full. The whole pool to which
+    /// the share belongs must still stay at most half full.
     pub fn try_reserve_spare(&self, bytes: usize) -> Option<MemoryReservation> {
         self.take(bytes, |pool, used| {
             let is_empty_share = used == 0 && pool.is_share();
@@ -198,8 +201,10 @@ impl MemoryPool {
     }
 
     /// Like [`MemoryPool::try_reserve`], for a request that already holds `held_bytes` of this
-    /// pool. A share ignores those bytes, because a request that is larger than the share could
-    /// otherwise never continue.
+    /// pool.
+    ///
+    /// If this pool is a user's share, `held_bytes` do not count toward its limit here. Otherwise a
+    /// request that is larger than the share could never get the rest of its memory.
     pub fn try_reserve_more(&self, bytes: usize, held_bytes: usize) -> Option<MemoryReservation> {
         self.take(bytes, |pool, used| {
             if pool.is_share() {
@@ -214,8 +219,8 @@ impl MemoryPool {
     /// calls. The caller must keep polling the future or drop it, because all later callers wait
     /// behind it.
     ///
-    /// In a share, only the first waiting caller joins the queue of the whole pool. So users take
-    /// turns there.
+    /// If this pool is a user's share, the caller also needs room in the whole pool. Only one
+    /// caller per share waits in the whole pool's queue at a time, so users take turns.
     pub async fn reserve(&self, bytes: usize) -> MemoryReservation {
         if let Some(reservation) = self.try_reserve(bytes) {
             return reservation;
@@ -266,8 +271,9 @@ impl MemoryPool {
         }
     }
 
-    /// Whether `bytes` can be granted while `used` bytes are reserved. Any size fits while at most
-    /// half of the pool is used.
+    /// Whether `bytes` more can be reserved while `used` bytes are in use. While at most half of
+    /// the pool is in use, any size is granted, so that even a frame larger than the pool gets its
+    /// memory eventually.
     fn fits(&self, used: usize, bytes: usize) -> bool {
         let limit = self.limit();
         let kept_for_small = if bytes > LARGE_BYTES { limit / 8 } else { 0 };
@@ -292,8 +298,8 @@ impl MemoryPool {
             return Some(self.granted(bytes));
         };
 
-        // Check the share first. A user who is over its share must not take memory from the others
-        // even for a moment.
+        // Check the share before reserving in the whole pool. Otherwise a user who has used up
+        // their share would briefly hold memory that other users need.
         if !fits(self, self.counted()) {
             return None;
         }
@@ -301,8 +307,9 @@ impl MemoryPool {
         self.take_in_share(room, bytes, fits)
     }
 
-    /// Completes a reservation in this share. `room` is the matching reservation in the whole pool.
-    /// It covers `bytes`, up to the size of the share.
+    /// Reserves `bytes` in this share, after the caller has reserved `room` for them in the whole
+    /// pool. `room` has the size `bytes`, or the share's limit if that is smaller. Returns `None`
+    /// if `fits` returns false for this share.
     fn take_in_share(
         &self,
         mut room: MemoryReservation,

@@ -292,7 +292,7 @@ impl<'de, V: Deserialize<'de>> Deserialize<'de> for MessageQueueMap<V> {
     }
 }
 
-// Versions, topics and groups.
+// The bodies that describe data versions, topics and consumer groups.
 
 /// The version of a metadata table, such as the table of topics. Upstream compares versions by all
 /// three fields. RocketMQ 4.9 does not send `stateVersion`.
@@ -541,10 +541,10 @@ bodies! {
         lmq_offset_table: Option<BTreeMap<String, i64>>,
         /// Committed offsets by `topic@group` and then queue id.
         offset_table: BTreeMap<String, BTreeMap<i32, i64>>,
-        /// The queues for which consumers have committed an offset to a slave instead of the
-        /// master. The keys are the same as in `offset_table`. Each value is the master's consumer
-        /// offset that the slave had before the consumer's commit replaced it. Only the responses
-        /// of our own slaves contain this field.
+        /// The consumer offsets that this slave had copied from the master, before consumers
+        /// replaced them by committing directly to the slave. The keys are the same as in
+        /// `offset_table`, which holds the new offsets. Only the responses of our own slaves
+        /// contain this field.
         #[serde(skip_serializing_if = "Option::is_none")]
         slave_commit_table: Option<BTreeMap<String, BTreeMap<i32, i64>>>,
         /// A queue offset in the state log. The slave has checked `slave_commit_table` against all
@@ -576,7 +576,7 @@ bodies! {
     }
 }
 
-// Routing.
+// The bodies that concern routing.
 
 /// Body of REGISTER_BROKER (103).
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -682,7 +682,7 @@ bodies! {
     }
 }
 
-// Clients.
+// The bodies that describe clients.
 
 /// A consumer's subscription to one topic.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -709,7 +709,7 @@ impl Default for SubscriptionData {
         Self {
             class_filter_mode: false,
             code_set: BTreeSet::new(),
-            // The C++ client does not send this field.
+            // This default applies to the C++ client, which does not send the field.
             expression_type: "TAG".to_owned(),
             sub_string: String::new(),
             sub_version: 0,
@@ -871,7 +871,7 @@ bodies! {
         cached_msg_max_offset: i64,
         /// Lowest queue offset in the client's cache.
         cached_msg_min_offset: i64,
-        /// Total size of the cached bodies.
+        /// Total size of the cached message bodies, in MiB.
         #[serde(rename = "cachedMsgSizeInMiB")]
         cached_msg_size_in_mib: i64,
         /// Queue offset of the next message that the group will consume.
@@ -1212,7 +1212,7 @@ bodies! {
     }
 }
 
-// Statistics.
+// The bodies that report statistics.
 bodies! {
     /// The offset range of one queue.
     TopicOffset {

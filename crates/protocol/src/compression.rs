@@ -20,8 +20,8 @@ const ZSTD_RLE_BLOCK: u32 = 1;
 const ZLIB_WINDOW_BITS: u8 = 15;
 /// The `windowBits` with which zlib reads the gzip format.
 const GZIP_WINDOW_BITS: u8 = 16 + ZLIB_WINDOW_BITS;
-/// The number of blocks that a body may have regardless of the output limit. Encoders write up to
-/// three for a short body.
+/// The number of compressed blocks that every message body is allowed to have, however low the
+/// limit on its decompressed size is. Encoders write up to three blocks for a short body.
 const FREE_BLOCKS: usize = 8;
 /// In addition to [`FREE_BLOCKS`], a body may have `limit / BYTES_PER_BLOCK` blocks, where `limit`
 /// is the output limit. Encoders write blocks of 16 KiB or more by default.

@@ -13,8 +13,11 @@ pub const MAX_BODY: usize = MAX_FRAME - 64 * 1024;
 /// Bit of `flag` that marks a response.
 pub const FLAG_RESPONSE: i32 = 1;
 
-/// Bit of `flag` that marks a request which expects no response. A *response* with this bit must
-/// not be sent; see [`super::RemotingCommand::reply_to`].
+/// Bit of `flag` that marks a request which expects no response.
+///
+/// A handler may still build a response to such a request. [`super::RemotingCommand::reply_to`]
+/// copies this bit into that response, and `Connection::send` drops every response that has the
+/// bit.
 pub const FLAG_ONEWAY: i32 = 2;
 
 /// The maximum length of a frame's header. The field that holds this length has 24 bits.

@@ -28,7 +28,7 @@ macro_rules! headers {
     };
 }
 
-// Messages.
+// Headers of requests that concern messages.
 headers! {
     /// Header of SEND_MESSAGE (10) and SEND_REPLY_MESSAGE (324).
     SendMessageRequestHeader {
@@ -1034,7 +1034,7 @@ headers! {
     }
 }
 
-// Name server.
+// Headers of the name server's requests.
 headers! {
     /// Header of GET_ROUTEINFO_BY_TOPIC (105).
     GetRouteInfoRequestHeader {

@@ -35,9 +35,11 @@ pub const MAX_DECODING_BYTES: usize = memory::peak_of(MAX_REQUEST_MEMORY);
 /// decoded before its sender is authenticated, and is not charged to the memory budget.
 pub const MAX_HEADER_MEMORY: usize = 1 << 20;
 
-/// The maximum length of a keyword, in bytes. The keywords `null` and `$ref` affect the estimated
-/// memory of a document, and are longest if each character is written as an escape sequence. A
-/// longer text cannot be a keyword, so a dry run (see [`decoding_bytes`]) need not copy it.
+/// The maximum length of a keyword (`null` or `$ref`) in the input, in bytes. A keyword is longest
+/// if each character is written as an escape sequence.
+///
+/// A dry run (see [`decoding_bytes`]) must recognize these keywords, because they affect the
+/// estimated memory of a document. So it copies texts up to this length, and skips longer ones.
 const MAX_KEYWORD_BYTES: usize = 24;
 
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();

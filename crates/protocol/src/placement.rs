@@ -103,14 +103,15 @@ impl OrderTopicQueueCounts {
             *local_entry = (*local_entry).max(*entry);
         }
 
-        // A group that has responded is not lost, whatever the user has declared.
+        // Set the queue count of each group that the user has declared lost to 0. Skip a group that
+        // has responded, because it evidently still exists.
         for group in lost_groups {
             if responses.iter().all(|(name, _)| name != group) {
                 self.set(group, 0);
             }
         }
 
-        // Each group that has responded decides its own count.
+        // Each broker group that has responded is authoritative for its own queue count.
         for (group, counts) in responses {
             self.set(
                 group,

@@ -26,7 +26,8 @@ pub struct PullHeader<'a> {
     pub sys_flag: i32,
     /// Consumer offset to store if the `COMMIT_OFFSET` bit is set.
     pub commit_offset: i64,
-    /// How long the broker may hold the pull if the `SUSPEND` bit is set.
+    /// How long the broker may hold the pull, in milliseconds. Applies only if `sys_flag` has the
+    /// `SUSPEND` bit.
     pub suspend_timeout_millis: i64,
     /// Filter expression, used if the `SUBSCRIPTION` bit is set.
     pub subscription: Option<Cow<'a, str>>,

@@ -90,8 +90,9 @@ fn decode_json(body: &[u8], version: i32) -> Result<RegisterBrokerBody, JsonErro
         json::from_request_with_table(body, TABLE_KEY, keep_topic)?
     };
 
-    // If the sender has spelled the table's key differently, `topics` is empty, and the table was
-    // decoded as a part of `registration`.
+    // Put the separately decoded topics into the registration. `topics` is empty if the sender
+    // spelled the JSON key of the topic table differently. The table was then decoded along with
+    // the rest of `registration`, and must not be overwritten.
     if !topics.is_empty() {
         let wrapper = &mut registration.topic_config_serialize_wrapper;
         wrapper.topic_config_table = topics;

@@ -181,9 +181,9 @@ pub enum RaftMemberDataLossState {
     /// The member has its term and its vote, but it may lack the tail of its log: the machine went
     /// down under ASYNC_FLUSH.
     LostTail = 1,
-    /// The member began with an empty volume and has forgotten its votes and acknowledgements.
-    /// Besides not voting, it does not confirm the leadership when the leader handles a read-index
-    /// request.
+    /// The member started with an empty volume, so it has forgotten its votes and acknowledgements.
+    /// It does not vote. When the leader checks that it still leads (for a read-index request),
+    /// this member gives no confirmation either, because it may have voted for a newer leader.
     Empty = 2,
 }
 
@@ -205,7 +205,7 @@ pub enum RaftMembershipChange {
     AddLearner {
         /// The id of the member.
         id: u64,
-        /// `host:port` of its peer port.
+        /// The `host:port` at which the other members reach the new member.
         address: String,
     },
     /// Makes a learner a voter.

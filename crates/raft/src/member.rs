@@ -201,10 +201,11 @@ const SAVE_INTERVAL_ENTRIES: u64 = 65_536;
 /// The proposal gate has a limit of its own, and counts whole frames. So the gate reaches its limit
 /// long before the library reaches this one.
 const MAX_UNCOMMITTED_WEIGHT: u64 = 64 * 1024 * 1024;
-/// The limit on the total weight of the entries in one message (see [`MAX_UNCOMMITTED_WEIGHT`]).
+/// The limit on the total weight of the entries in one message. An entry's *weight* is the size
+/// that the `raft` library sees for it; see [`MAX_UNCOMMITTED_WEIGHT`].
 const MAX_MESSAGE_WEIGHT: u64 = 64 * 1024;
-/// The limit on the total weight of the entries that are applied in one round (see
-/// [`MAX_UNCOMMITTED_WEIGHT`]).
+/// The limit on the total weight of the entries that are applied in one round. An entry's *weight*
+/// is the size that the `raft` library sees for it; see [`MAX_UNCOMMITTED_WEIGHT`].
 const MAX_COMMITTED_WEIGHT: u64 = 4 * 1024 * 1024;
 
 /// Why a member cannot start or continue.
@@ -557,7 +558,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             self.tick_without_campaign();
             false
         } else {
-            // On a leader, `tick` returns `true` for other timers, such as the heartbeat timer.
+            // On a follower or a candidate, `tick` returns `true` when the election timer fires. On
+            // a leader, `true` stands for other timers, such as the heartbeat timer.
             let has_any_timer_fired = self.raw_node.tick();
             has_any_timer_fired && !is_leader
         };
@@ -578,9 +580,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Advances this member by one tick without starting a campaign. This is used when the election
     /// timeout has expired, but the member must not campaign.
     fn tick_without_campaign(&mut self) {
-        // `election_elapsed` must still grow. The library refuses to vote until an election timeout
-        // has passed without a message from the leader. If the counter stopped, this member would
-        // never vote for another candidate.
+        // Advance the library's election timer by hand. The library refuses to vote until
+        // `election_elapsed` shows that the leader has been silent for an election timeout. If the
+        // counter stopped, this member would never vote for another candidate.
         let raft = &mut self.raw_node.raft;
         raft.election_elapsed += 1;
 
@@ -1060,7 +1062,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     fn run_follow_ups(&mut self) -> Result<(), RaftMemberError> {
         self.recover_if_caught_up()?;
         let Some(leadership) = self.leadership else {
-            // This member is not the leader, so only the report remains to be done.
+            // The remaining steps are for leaders. Any other member only reports changes of its
+            // role and commit index.
             self.report_changes();
             return Ok(());
         };

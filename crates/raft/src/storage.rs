@@ -23,10 +23,10 @@ static WEIGHTS: [u8; 64 * 1024] = [0; 64 * 1024];
 /// length of their data and never sees their frames, so this length stands in for the frame's size.
 fn weight(descriptor: &RaftEntryDescriptor) -> usize {
     match descriptor.kind {
-        // The Raft library keeps a total of uncommitted bytes. It creates these two kinds of
-        // entries itself, and adds their size to the total before they have a frame. When an entry
-        // is committed, the library subtracts the entry's weight. A weight of 0 ensures that it
-        // never subtracts more than it has added.
+        // These two kinds of entries weigh nothing, to keep the library's total of uncommitted
+        // bytes from underflowing. The library creates them itself, and adds their size to the
+        // total before they have a frame. At their commit, it subtracts their weight. A weight
+        // derived from the frame could exceed what was added.
         RaftEntryKind::Empty | RaftEntryKind::Change => 0,
         RaftEntryKind::Records | RaftEntryKind::Tables => {
             ((descriptor.frame_len / FRAME_BYTES_PER_WEIGHT) as usize + 1).min(WEIGHTS.len())

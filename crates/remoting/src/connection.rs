@@ -74,8 +74,9 @@ const MAX_RELAYED_BYTES: usize = 1024 * 1024;
 /// A relayed request counts as at least this size, which limits the number of small requests.
 const MIN_RELAYED_BYTES: usize = 4 * 1024;
 
-/// The maximum total size of the short responses that are relayed to a connection while its [output
-/// is overdrawn](Connection::is_output_overdrawn). Beyond this limit, the connection is closed. A
+/// Limits the memory that short relayed responses can take, since they are read without waiting for
+/// memory. While a connection's [output is overdrawn](Connection::is_output_overdrawn), the sizes
+/// of these responses are added up, and the connection is closed if the sum exceeds this limit. A
 /// peer that is only busy reading a long response does not reach the limit.
 const MAX_OVERDRAFT_BYTES: usize = 64 * 1024;
 
@@ -155,8 +156,9 @@ impl ConnectionOutbox {
         sent
     }
 
-    /// Returns whether another thread has written to the socket since the last call. Also returns
-    /// true if the outbox has frames and the task's write queue is empty.
+    /// Returns whether other threads have used the connection, which restarts the idle timeout.
+    /// That is the case if one of them has written to the socket since the last call. It is also
+    /// the case if the outbox has frames and no earlier output waits in the task's write queue.
     fn take_activity(&mut self) -> bool {
         std::mem::take(&mut self.was_written_by_other_thread)
             || self.write_queue_unsent_bytes == 0 && !self.frames.is_empty()
@@ -270,9 +272,11 @@ pub struct Connection {
     in_flight_request_bytes: AtomicUsize,
     /// The bytes that count toward [`MAX_OVERDRAFT_BYTES`].
     overdraft_bytes: AtomicUsize,
-    /// The deferral state of the request that the service is handling. The value is 0 if the
-    /// request is not deferred, the delay in microseconds after a call of
-    /// [`Connection::defer_request`], or [`RESUMED`]. Only the connection's task uses this field.
+    /// The deferral state of the request that the service is handling. Only the connection's task
+    /// uses this field. The value is one of:
+    /// - 0, if the request is not deferred;
+    /// - the delay in microseconds, if the service has just called [`Connection::defer_request`];
+    /// - [`RESUMED`], if the request was deferred earlier and is now being handled again.
     request_deferral_us: AtomicU64,
     /// The signal from the last call of [`Connection::defer_request_until`].
     resume_signal: Mutex<Option<oneshot::Receiver<()>>>,
@@ -398,8 +402,9 @@ impl Connection {
         self.time_share.get_or_init(|| cell);
     }
 
-    /// Charges the connection's task to its user's time share. If the authenticated peer has no
-    /// share, the task's time becomes unlimited.
+    /// Charges the time that the connection's task runs to the peer's user from now on. If the
+    /// authenticated peer has no user's share (another server, for example), the task's time is no
+    /// longer limited.
     #[cold]
     fn update_time_share(&self) {
         if let Some(cell) = self.time_share.get() {
@@ -666,13 +671,14 @@ impl Connection {
     }
 
     /// Like [`Connection::send`], but forwards a response that was received on another connection.
+    /// That other connection must have a [`ServerConfig::forwarded_response_pool`].
     ///
-    /// That other connection must have a [`ServerConfig::forwarded_response_pool`]. A long response
-    /// body was charged to that pool when the body was read, so the body is queued without being
-    /// copied.
+    /// A long response body is queued without being copied, because its memory was reserved from
+    /// that pool when the body was read.
     ///
-    /// A short response was read without waiting for memory. If too many of them arrive while the
-    /// [output is overdrawn](Self::is_output_overdrawn), this connection is closed.
+    /// Short responses have no such reservation, so they could pile up without limit. This
+    /// connection is therefore closed if too many of them arrive while its [output is
+    /// overdrawn](Self::is_output_overdrawn).
     pub fn relay(&self, response: RemotingCommand) -> bool {
         if response.body.len() <= SMALL_BYTES
             || response.is_oneway_response()
@@ -1113,8 +1119,8 @@ fn warn_of_oversized_frame(connection: &Connection, config: &ServerConfig, lengt
     }
 
     let mut throttle = connection.shared.oversized_frame_log_throttle.lock();
-    // The throttle logs sooner when the reason for a failure changes. Here the reason is always the
-    // same, so none is passed.
+    // `record_failure` takes a reason, and logs sooner when that reason changes. Here the reason is
+    // always the same, so an empty one is passed.
     let no_reason = "";
     if throttle.record_failure(Instant::now(), no_reason) {
         tracing::warn!(
@@ -1346,10 +1352,12 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         Ok(())
     }
 
-    /// Whether input must wait until the peer has read some of the `unsent` bytes of output.
+    /// Whether the connection must stop reading, because the peer has left too much output
+    /// (`unsent` bytes) unread.
     ///
-    /// A connection that forwards requests never pauses for this reason. Its peer may be waiting
-    /// for this side to read the responses, so both sides would wait for each other.
+    /// A connection that forwards requests to another server never stops for this reason. That
+    /// server may read no more requests until this side has read its responses. If this side
+    /// stopped reading too, each side would wait for the other.
     #[inline]
     fn output_pauses_input(&self, unsent: usize) -> bool {
         self.connection.needs_backpressure(unsent) && self.config.forwarded_response_pool.is_none()
@@ -1364,8 +1372,8 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
     ) -> Result<(), ConnectionCloseReason> {
         self.last_active_at = Instant::now();
         self.stall_detector.transferred(count);
-        // Check the service's timer here too, because the task does not poll its own timer while
-        // the socket has data to read.
+        // Run the service's timer here if it is due. While the socket keeps delivering data, the
+        // task never gets to poll the timer that normally triggers this.
         self.run_service_timer(self.last_active_at, local);
 
         if !self.are_first_bytes_checked {
@@ -1408,8 +1416,11 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         self.registered_waker = None;
     }
 
-    /// Returns when the incomplete frame in the buffer times out. While frames wait to be
-    /// dispatched, this side has stopped reading, so an incomplete frame is not the peer's fault.
+    /// Returns the time by which the incomplete frame in the buffer must have arrived in full, or
+    /// `None` if there is no such frame.
+    ///
+    /// There is also no deadline while earlier frames wait to be dispatched. This side has then
+    /// stopped reading, so the delay is not the peer's fault.
     fn frame_deadline(&self) -> Option<Instant> {
         if self.has_undispatched_frames {
             return None;
@@ -1508,8 +1519,8 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         // Find the pools whose memory this connection holds until the peer sends or reads more.
         let response_pool = &self.connection.memory().responses;
         let pools = [
-            // This includes an input buffer that is held up by a deferred request, rather than by
-            // the peer.
+            // The input buffer also counts if it stays filled because the service has deferred a
+            // request, and not because the peer is slow.
             self.input.blocked_pool(),
             self.output.holds_memory().then_some(response_pool),
         ];
@@ -1533,10 +1544,10 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         outbox.waker = None;
 
         if !outbox.frames.is_empty() {
-            // Normally, the frames of the outbox are sent after the task's own output. But if the
-            // first frame in the outbox is partly sent, the rest of that frame must go first. In
-            // that case, append the task's output to the outbox, so that the outbox's frames are
-            // sent first.
+            // Merge the outbox into the task's output. Normally, the frames of the outbox go last.
+            // But if another thread has already written a part of the outbox's first frame to the
+            // socket, the rest of that frame must follow at once. In that case, the outbox goes
+            // first.
             if std::mem::take(&mut outbox.is_first_frame_partly_sent) {
                 outbox.frames.append(&mut self.output);
             }
@@ -1715,8 +1726,8 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
             return Ok(true);
         }
 
-        // A connection has a first-request filter only if it was accepted after clients had reached
-        // a limit. That limit is the real reason for this refusal, so log it.
+        // Log the refusal as caused by a connection limit. The filter exists only because clients
+        // had reached that limit when this connection was accepted.
         let shared = &self.connection.shared;
         shared.log_refusal(self.connection.peer, filter.limit);
         Err(ConnectionCloseReason::Closed)
@@ -1745,8 +1756,8 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
             match self.dispatch_frame(consumed_bytes, service_state) {
                 Ok(FrameOutcome::Handled { frame_len }) => {
                     consumed_bytes += frame_len;
-                    // The time slice matters only if more input waits, so save the clock read
-                    // otherwise.
+                    // Measuring the time slice may read the clock. Skip that if no more input is
+                    // waiting, because the task then has nothing to postpone.
                     if consumed_bytes < self.input.bytes.len() {
                         self.time_slice.measure();
                     }
@@ -1762,8 +1773,9 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
 
         if consumed_bytes > 0 {
             self.end_batch(service_state);
-            // If no authentication is required, a peer counts as identified as soon as it has sent
-            // one complete frame.
+            // Without authentication, one complete frame is enough for the peer to count as
+            // *identified*, unless the service objects. The connection of an identified peer is not
+            // closed to make room for a new connection.
             if !self.config.requires_authentication
                 && self.service.may_keep_slot(self.connection, service_state)
             {

@@ -268,7 +268,8 @@ async fn accept_loop(
     // Only one request at a time may render the metrics.
     let metrics_pages = Arc::new(Mutex::new(MetricsPages::default()));
 
-    // Without `port_release`, this is a new token that is never cancelled.
+    // If the port cannot be released (`port_release` is `None`), use a token that is never
+    // cancelled.
     let release_requested = port_release
         .as_ref()
         .map(|release| release.release_requested.clone())

@@ -17,7 +17,8 @@ use hyper::body::{Body, Frame, SizeHint};
 use runtime::sync::Mutex;
 use tokio::time::Instant;
 
-/// The maximum number of different pages that are being sent.
+/// The maximum number of rendered `/metrics` responses (*pages*) that are kept in memory while
+/// clients read them.
 const MAX_UNSENT_PAGES: usize = 2;
 /// A page is kept for at least this long after it was rendered. This is Prometheus's default scrape
 /// timeout.

@@ -11,8 +11,7 @@ use tokio::time::Instant;
 
 /// The number of consecutive failures that are rejected without a delay.
 pub const BURST: u32 = 20;
-/// The time after which one more failure may be rejected without a delay. At most [`BURST`] such
-/// failures can be saved up.
+/// The allowance of undelayed failures grows by one in each such interval, up to [`BURST`].
 pub const INTERVAL: Duration = Duration::from_millis(100);
 /// The longest delay before a failed sign-in is rejected. Stock clients time out after 3 s, and
 /// should receive the reason for the rejection before that.
@@ -28,8 +27,9 @@ pub struct SignInThrottle {
 impl SignInThrottle {
     /// Records a failure and returns how long to delay its rejection, at most [`MAX_DELAY`].
     pub fn record_failure(&self, now: Instant) -> Duration {
-        // The bucket's level is the time that it needs to drain, and each failure adds one
-        // interval. The delay is the part of the level that exceeds the allowance.
+        // Failures fill a leaky bucket. Its level is measured as the time until it is empty, and
+        // each failure adds one `INTERVAL`. The rejection is delayed by the amount by which the
+        // level exceeds `allowance`.
         let allowance = INTERVAL * BURST;
         let mut empty_at = self.empty_at.lock();
         let previous_level =

@@ -26,8 +26,8 @@ use crate::context::IS_DRIVING;
 /// The number of ready tasks per awake driver above which another driver is woken. One send request
 /// and the pull requests that it triggers stay below this limit, so their tasks run on one thread.
 const MAX_BACKLOG_PER_DRIVER: usize = 4;
-/// The minimum number of drivers, even with only one worker thread. A second driver lets the
-/// single-threaded simulation cover the case in which one driver overtakes another.
+/// The minimum number of drivers, even if tokio has only one worker thread. The simulation runs on
+/// one thread, and needs two drivers to test the case in which one driver overtakes another.
 const MIN_DRIVERS: usize = 2;
 
 /// An executor that runs inside a tokio runtime. It uses the runtime in which its first task is
@@ -51,8 +51,8 @@ struct RunQueue {
     /// The number of drivers that were woken but have not started running yet.
     notified_driver_count: usize,
     running_driver_count: usize,
-    /// The number of calls of [`EventLoop::relieve`] since a driver was last ready for another
-    /// task.
+    /// Counts the calls of [`EventLoop::relieve`], and is reset whenever a driver asks for its next
+    /// task. A growing count means that all drivers are stuck.
     unanswered_relief_count: u32,
     is_closed: bool,
 }
@@ -118,8 +118,8 @@ impl EventLoop {
         wake_driver(queue);
     }
 
-    /// The number of calls of [`Self::relieve`] since a driver was last ready for another task. The
-    /// number keeps rising while all drivers or all workers are stuck.
+    /// Returns how often [`Self::relieve`] has been called since a driver last asked for its next
+    /// task. The number keeps rising while all drivers or all workers are stuck.
     pub fn unanswered_reliefs(&self) -> u32 {
         self.0.run_queue.lock().unanswered_relief_count
     }
@@ -206,9 +206,9 @@ impl RunQueue {
     fn needs_driver(&self, is_woken_by_driver: bool) -> bool {
         let awake = self.notified_driver_count + self.running_driver_count;
         if is_woken_by_driver {
-            // The caller is a driver, and will run the task itself. A second driver would not help:
-            // tokio would queue it in the LIFO slot of the caller's thread, where it would have to
-            // wait for the caller.
+            // A driver woke the task, and will run the task itself once its current poll ends.
+            // Waking a second driver would not help: tokio would queue that driver in the LIFO slot
+            // of this thread, where it would have to wait for the first driver.
             return awake == 0;
         }
 

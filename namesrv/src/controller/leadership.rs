@@ -78,9 +78,9 @@ impl ControllerLeaderState {
         *confirmed = sent_at.max(*confirmed);
     }
 
-    /// Whether this leader holds its lease, which means that a majority has confirmed this leader
-    /// within the lease duration. Even then a newer leader may exist, but only one that was elected
-    /// less than one lease duration ago.
+    /// Whether this leader holds its *lease*, which means that a majority has confirmed this leader
+    /// within the last lease duration. The lease does not rule out a newer leader. It guarantees
+    /// only that any newer leader was elected less than one lease duration ago.
     pub(super) fn has_lease(&self, now: Duration) -> bool {
         self.is_confirmed_within(self.election_timeout.leader_lease(), now)
     }

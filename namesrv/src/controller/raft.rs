@@ -385,9 +385,9 @@ impl ControllerRaftDriver {
         log.set_proposed_content(table_json);
         self.member.propose_pending()?;
 
-        // Since `leadership.propose`, the leader has been waiting for the entry at `index` to be
-        // committed. If the table was not appended, another entry will get that index, and the
-        // leader would mistake that entry's commit for the table's. So return an error, which
+        // `leadership.propose` has made the leader wait for the entry at `index` to be committed.
+        // If the table was not appended, another entry will get that index, and the leader would
+        // wrongly conclude from its commit that the table is committed. So return an error, which
         // restarts the member and discards the proposal.
         let is_appended = registration.is_ok() && self.member.log().term(index) == Some(term);
         if !is_appended {

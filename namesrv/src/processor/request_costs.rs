@@ -5,8 +5,8 @@ use protocol::request_code::*;
 
 use super::*;
 
-/// What the work on the connection's task may grow with. No request may grow with the number of
-/// topics or routes in the table.
+/// The quantity with which a request's work on its connection's task may grow. That work must never
+/// grow with the number of topics or routes in the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CostBound {
     /// The request needs a fixed number of look-ups.

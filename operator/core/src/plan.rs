@@ -643,8 +643,8 @@ fn assert_safe_stops(plan: &ReconcilePlan, observed: &ObservedCluster) {
             continue;
         };
 
-        // A broker is not running if its pod is stranded or its claim is unbound. Such a broker may
-        // be rebuilt without further checks.
+        // A broker has no usable volume if its pod is stranded (it cannot reach the volume) or its
+        // claim is unbound. Such a broker is not running, so skip the assertions for its rebuild.
         let has_no_volume = pod.is_stranded() || observed.has_unbound_claim(name);
         if is_rebuild && has_no_volume {
             continue;

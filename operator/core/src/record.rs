@@ -40,8 +40,8 @@ pub type TopicPlacements = BTreeMap<String, BTreeSet<String>>;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct StatefulSetRecord {
-    /// The number of pods. While the cluster hibernates, this field keeps its value instead of
-    /// becoming 0.
+    /// The number of pods. Hibernation stops all pods but does not change this field, so that the
+    /// StatefulSet can return to the same size.
     pub(crate) replicas: i32,
     pub(crate) applied: AppliedPodSettings,
     /// The fingerprint of the settings that a new operator version would give the pods. It is set
@@ -373,8 +373,8 @@ pub(crate) struct RolloutRecord {
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct ComponentRolloutRecord {
     pub(crate) last_good: Option<RevertibleSettings>,
-    /// The last version that is known to work. A server crash can clear [`Self::last_good`], but
-    /// does not clear this field.
+    /// The last images that are known to work, with the spec and operator version that they belong
+    /// to. Unlike [`Self::last_good`], this field is kept when a server crashes.
     pub(crate) last_good_version: Option<AppliedVersion>,
     /// Whether a server has run with a different image since the last good version. Such a server
     /// may have written data that the last good image cannot read.

@@ -392,8 +392,9 @@ fn scale_selector(cluster: &ValidatedClusterSpec) -> String {
 }
 
 /// Returns the value of `status.groups`: the number of broker groups in the pool that is sized by
-/// `spec.broker.groups`. The pool's groups are counted up to the last one that has been opened. If
-/// the spec omits `spec.broker.groups`, the operator keeps at least this many groups.
+/// `spec.broker.groups`. New groups at the end of the pool are not counted until they have been
+/// opened for messages. If the spec omits `spec.broker.groups`, the operator keeps at least this
+/// many groups.
 fn scaled_groups(cluster: &ValidatedClusterSpec) -> Option<i32> {
     let broker = &cluster.broker;
     let desired = broker.scaled_groups.as_ref()?;
@@ -982,8 +983,9 @@ fn wait_rows(
         && let Some(message) = plan.waiting.message()
         && unhealthy.iter().all(|(_, why)| why != message)
     {
-        // A wait is identified by its subject, and here the message serves as the subject. A
-        // changed message means progress, so it starts a new wait.
+        // Each row of `status.waiting` is identified by its subject, usually a pod name. This wait
+        // uses its message as the subject. A changed message means progress, so the wait then gets
+        // a new start time.
         let subject = message.chars().take(MAX_MESSAGE_CHARS).collect();
         rows.push(wait_row(subject, message, previous, now));
     }
@@ -1062,9 +1064,8 @@ fn degraded_condition(
         }
     }
 
-    // Dledger groups that cannot lose another member. Skip this check if the reason is already
-    // `QuorumAtRisk`. That reason then comes from a refused change, whose message explains the
-    // risk.
+    // Report the dledger groups that cannot lose another member. Skip this if a refused spec change
+    // has already set the reason `QuorumAtRisk`, because the refusal's message explains the risk.
     let is_quorum_reported = reason == Some(RefusalReason::QuorumAtRisk.as_str());
     let has_been_missing_for_long = |pod: &str| {
         waiting

@@ -137,9 +137,9 @@ impl LossPrediction {
             }
         }
 
-        // A topic is *stopped* if no group accepts its messages any more. An ordered topic is
-        // *partly stopped* if another group still does, because the keys that map to the lost
-        // queues cannot be sent there.
+        // Keep only the topics that really suffer. A topic is *stopped* if no broker group accepts
+        // its messages any more. An ordered topic is *partly stopped* if only some of its groups
+        // do. Its messages whose keys map to the lost queues cannot be sent to the other groups.
         affected
             .stopped
             .retain(|name| !still_writable.contains(name));

@@ -2,8 +2,8 @@
 
 use std::fmt::Write as _;
 
-/// The maximum number of pods that a message lists by name. If there are more pods, the message
-/// only says how many were left out.
+/// The maximum number of pods that a message lists by name. Any further pods appear only as a count
+/// ("and 3 more").
 pub(crate) const MAX_LISTED_PODS: usize = 5;
 
 /// Joins the first [`MAX_LISTED_PODS`] sentences, and appends how many sentences were left out.

@@ -551,8 +551,9 @@ pub fn plan(
     // Several objects may declare the same name. Only one of them, the owner, takes effect.
     let mut owners = owners(declarations);
 
-    // Ignore a user object that has never had an account and cannot get one now. If the brokers
-    // have an account with that name, the account is not this object's, so owning it would do harm:
+    // Some user objects have never had an account and cannot get one now. Do not let such an object
+    // own its user name. If the brokers have an account with that name, this object did not create
+    // it, and owning it would do harm:
     // - If the account belongs to somebody else, deleting this object would delete that account.
     // - If the account is left from a deleted object, this object would prevent its deletion.
     owners.retain(|_, owner| !owner.lacks_account());
@@ -573,9 +574,9 @@ pub fn plan(
 
     // Delete each noted name that no longer has an object.
     for name in noted_names {
-        // If the name belongs to a placeholder, its object still exists, so delete nothing. The
-        // loop above has skipped placeholders, so renew the note here. A user's numbered accounts
-        // (`name@2` and so on) belong to the object that declares their `base_name`.
+        // A placeholder stands for an object that exists but cannot be parsed. If a placeholder
+        // owns the name, delete nothing, and keep the name noted for deletion. A user's numbered
+        // accounts (`name@2` and so on) belong to the object that declares their `base_name`.
         let (base_name, _) = accounts::split(name);
         let placeholder = owners.get(base_name).filter(|owner| owner.is_placeholder);
         if let Some(placeholder) = placeholder {
@@ -637,8 +638,9 @@ fn plan_change(
         None => existing_ordered_topic(all_brokers, name),
     };
 
-    // A tenant's topic is not created from the defaults if it asks for a cleanup policy that the
-    // tenant may not use.
+    // Do not create a tenant's topic if it asks for a cleanup policy that the tenant may not use.
+    // The topic would get the default policy, which brokers cannot change later. The exception is a
+    // topic that is created from an existing entry (`base_entry`).
     let has_forbidden_policy =
         matches!(&declaration.patch, MetadataPatch::Topic(topic) if topic.forbids_creation);
     if base_entry.is_none() && has_forbidden_policy {

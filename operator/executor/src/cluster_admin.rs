@@ -47,7 +47,8 @@ pub struct InspectServersRequest {
     /// Whether the inventories also list, for each topic, the consumer groups that have offsets in
     /// it.
     pub readers: bool,
-    /// The group (`brokerName`) whose master is asked how many of its messages are still unread.
+    /// The name (`brokerName`) of a broker group. If set, the master of that group is asked how
+    /// many of its messages are still unread.
     pub unread: Option<String>,
 }
 
@@ -371,9 +372,9 @@ impl ClusterAdmin for RemotingClusterAdmin {
             PlannedMembershipChange::Remove { id } => {
                 self.admin.dledger_remove_member(server_address, id).await
             }
-            // The changes above go to the dledger leader at `server_address`. `Promote` and
-            // `Forget` go to the failover controller instead. For these two changes,
-            // `server_address` is a name server through which the controller is reached.
+            // `Promote` and `Forget` are decided by the failover controller, not by a dledger
+            // leader. So here `server_address` is a name server through which the controller is
+            // reached.
             PlannedMembershipChange::Promote { id, .. } => {
                 let accept_loss = false;
                 let controller = self.admin_via(server_address);
@@ -463,8 +464,9 @@ impl RemotingClusterAdmin {
             report.inventory = add_users(inventory, &self.admin, address).await;
         }
 
-        // Fetch the consumer groups that read each topic before counting the unread messages. The
-        // count then covers every group that the inventory lists as a reader.
+        // The order matters: list the consumer groups that read each topic first, and count the
+        // unread messages afterwards. That way, the count includes the backlog of every group that
+        // the inventory lists.
         if request.readers
             && let Some(inventory) = report.inventory.take()
         {
@@ -565,7 +567,7 @@ impl RemotingClusterAdmin {
                 .filter(|(key, _)| keys::is_dynamic(key) || key == "brokerRole")
                 .collect(),
             replication,
-            // An empty log reports -1.
+            // A broker with an empty log reports the start offset -1, which is treated as 0.
             log_start: runtime.commit_log_min_offset?.max(0),
             disk_ratio: runtime.commit_log_disk_ratio,
             backups: backups.unwrap_or_default(),

@@ -194,7 +194,7 @@ async fn apply_to_broker(
                 batches.extend([second, first]);
             }
             Err(failure) if failure.refused => {
-                // The batch has only one change, which is the offending one.
+                // The broker has refused a batch with a single change, so that change is the cause.
                 record_failure(&mut failures, batch, &failure);
             }
             Err(failure) => {
@@ -260,7 +260,8 @@ impl Default for RemotingMetadataAdmin {
     }
 }
 
-/// Returns the topics that must be deleted when this topic, consumer group or user is deleted.
+/// Returns the broker topics to delete for a resource: for a topic, the topic itself; for a
+/// consumer group, its retry and dead-letter topics; and for a user, none.
 fn owned_topics(kind: MetadataResourceKind, name: &str) -> Vec<String> {
     match kind {
         MetadataResourceKind::Topic => vec![name.to_owned()],
@@ -491,7 +492,7 @@ impl MetadataAdmin for RemotingMetadataAdmin {
         name: &str,
     ) -> Result<(), AdminRequestError> {
         match kind {
-            // The loop below deletes the topic, because `owned_topics` includes it.
+            // A topic needs no request here, because the loop over `owned_topics` below deletes it.
             MetadataResourceKind::Topic => {}
             MetadataResourceKind::ConsumerGroup => {
                 let clean_offset = true;

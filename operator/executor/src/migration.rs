@@ -55,8 +55,9 @@ pub(crate) async fn inspect(
     ))
 }
 
-/// Returns the report of the broker at `address`, which may be the old master of `target`. Returns
-/// `None` if it is one of our own brokers, as the master is after the takeover.
+/// Inspects the broker at `address`, and returns its report if it is the Apache master that
+/// `target` replaces. Returns `None` if it is one of our own brokers, which is the case once our
+/// broker has taken over as master.
 async fn inspect_candidate(
     admin: &AdminClient,
     target: &SourceToInspect,
@@ -97,7 +98,7 @@ async fn inspect_candidate(
         .zip(runtime.commit_log_max_offset)
         .ok_or_else(|| format!("{address} does not report the range of its log"))?;
     let mut old_master = ObservedSourceBroker {
-        // An empty log reports -1.
+        // A broker with an empty log reports the start offset -1, which is treated as 0.
         start: start.max(0),
         end,
         address: address.to_owned(),

@@ -77,8 +77,8 @@ fn add_running_servers(
 ) {
     let replication_query = match cluster.mode {
         ClusterMode::DLedger => ReplicationQuery::Members,
-        // Ask for slaves even in a mode without slaves, because a master may still have slaves that
-        // are being removed.
+        // Ask masters about their slaves even if the spec's mode has no slaves. After a change of
+        // the mode, a master may still have slaves that are being removed.
         _ => ReplicationQuery::Slaves,
     };
 
@@ -168,8 +168,8 @@ async fn observe_sources(
         return;
     };
 
-    // Each Apache master is replaced by the first broker of our corresponding group. That broker
-    // counts as the master's successor only while it replicates from that master.
+    // Returns the address of the *successor* of a group's Apache master. The successor is the first
+    // broker of our corresponding group, as long as that broker replicates from the Apache master.
     let successor = |group: i32| {
         let pod = observed.pod(&names::broker_pod(&cluster.name, group, 0))?;
         let address = host_port(pod.ip.as_ref()?, pod.port.unwrap_or(BROKER_PORT));

@@ -59,8 +59,9 @@ pub(crate) async fn add_to(
     Ok(inventory)
 }
 
-/// Registers consumer groups as readers of topics. For each group, commits the offset of the oldest
-/// message in every queue of the group's topics.
+/// Commits an initial offset on `broker` for each consumer group in `readers`, so that the group
+/// counts as a reader of its topics there. In every queue, the committed offset is that of the
+/// oldest message.
 pub(crate) async fn register(
     admin: &AdminClient,
     broker: &str,

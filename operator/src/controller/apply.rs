@@ -127,8 +127,8 @@ fn withhold_unprotected_listeners(
         };
 
         let is_unchanged = open_listeners.contains(&(name, service_type));
-        // A Service of any type also has a cluster IP. Changing an open listener to the type
-        // ClusterIP therefore exposes nothing new, and only restricts access.
+        // Allow changing an already exposed listener to the type ClusterIP. Its Service has a
+        // cluster IP under any type, so the change exposes nothing new and only restricts access.
         let only_restricts = service_type == "ClusterIP"
             && open_listeners
                 .iter()
@@ -751,9 +751,9 @@ impl ManagedResource for StatefulSet {
     const NAME: &'static str = "StatefulSet";
 
     fn text(&self) -> String {
-        // Leave out the claim templates, which cannot be changed in an existing StatefulSet. The
-        // operator's plan copies them from the live object, including the defaults that the API
-        // server has added. Those defaults would look like a change.
+        // Leave out the claim templates, because an apply cannot change them in an existing
+        // StatefulSet. Including them would cause a false change: once the StatefulSet exists, the
+        // plan copies its live templates, to which the API server has added defaults.
         let mut set = self.clone();
         if let Some(spec) = &mut set.spec {
             spec.volume_claim_templates = None;

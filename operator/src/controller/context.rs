@@ -185,7 +185,7 @@ pub(crate) struct ServerSideApplyCache(Mutex<HashMap<KubeObjectKey, LastAppliedK
 pub(crate) type KubeObjectKey = (String, &'static str, String);
 
 struct LastAppliedKubeObject {
-    /// Hash of the object as it was applied.
+    /// Hash of the serialized object that the operator sent in the apply.
     text_hash: u64,
     resource_version: String,
 }

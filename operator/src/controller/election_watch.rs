@@ -23,10 +23,11 @@ use tokio::task::JoinHandle;
 use super::RESYNC_INTERVAL;
 use super::snapshot::ClusterSnapshot;
 
-/// How often each slave is asked whether it has been elected. The interval is short, so that the
-/// former master's Service points to the new master before clients reconnect. A client reconnects
-/// after its send request times out at 3 s, and an election after a silent failure already takes
-/// more than 2 s of that time.
+/// How often each slave is asked whether it has been elected master.
+///
+/// After a master fails silently, its clients time out after 3 s and reconnect to its Service. By
+/// then, that Service should point to the new master. The election alone takes more than 2 s, so
+/// the operator has less than a second to notice the result.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The maximum lifetime of an election watch. Normally the next reconcile replaces the watch
 /// sooner, but no reconcile does so if the cluster was deleted or is invalid.

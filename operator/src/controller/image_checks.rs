@@ -98,9 +98,10 @@ pub(super) async fn reconcile(
         };
         match creation_result.during(|| "create it".to_owned()) {
             Err(error) if error.is_permanent() => {
-                // The refusal depends on the pod's purpose. If `rollout.image_check` is set, the
-                // pod tests a new image. Otherwise the pod is a *start check*, which tests whether
-                // settings that were rolled back can be applied again.
+                // Choose the refusal that matches the pod's purpose. If `rollout.image_check` is
+                // set, the pod tests a new image. Otherwise the pod is a *start check*: the
+                // operator has rolled back some settings, and the pod tests whether those settings
+                // work now.
                 let build_refusal = match plan.cluster.rollout.image_check {
                     Some(_) => image_check_failed,
                     None => start_check_refused,

@@ -27,7 +27,8 @@ use crate::controller::api;
 use crate::controller::context::{FIELD_MANAGER, ReconcileContext};
 use crate::error::{Error, KubeResultExt};
 
-/// The ConfigMap key for the UID of the RocketCluster that the record's deletion notes belong to.
+/// The ConfigMap key for the UID of the RocketCluster that wrote the record. A later cluster with
+/// the same name has another UID, and so ignores the record's deletion notes.
 const CLUSTER_UID: &str = "clusterUid";
 /// The ConfigMap key that records the broker groups on which each ordered topic is placed. Each
 /// line has a set of broker groups, followed by the topics that are placed on this set:
@@ -61,9 +62,10 @@ pub(super) struct RecordedNames {
 }
 
 impl RecordedNames {
-    /// Removes and returns the deletion notes and the placements of the names in `scope`, or of all
-    /// names if `scope` is `None`. Also removes and returns all tenant claims, regardless of
-    /// `scope`, because checking a tenant's quota needs all of them.
+    /// Splits off and returns the entries that a pass over `scope` needs. These are the deletion
+    /// notes and the placements of the names in `scope`, or of all names if `scope` is `None`. The
+    /// tenants' claims are always taken in full, because checking a tenant's quota needs all of
+    /// them.
     pub(super) fn take(&mut self, scope: Option<&BTreeSet<String>>) -> Self {
         let Some(scope) = scope else {
             return std::mem::take(self);
@@ -189,9 +191,11 @@ impl MetadataRecord {
         }
     }
 
-    /// Serializes the record. A key is included even if its list is empty. A restore tool may have
-    /// become an owner of the key, and omitting the key from a server-side apply would then leave
-    /// its old value in place.
+    /// Serializes the record as the data of its ConfigMap.
+    ///
+    /// An empty list is written as an empty value instead of being omitted. Server-side apply
+    /// removes an omitted key only if no other field manager owns that key. A restore tool may own
+    /// the key, and the old list would then stay in the ConfigMap.
     fn data(&mut self) -> BTreeMap<String, String> {
         let mut data = BTreeMap::new();
         for (kind, notes_key, claims_key) in KEYS {
@@ -304,8 +308,8 @@ pub(super) async fn first_claims(
         .await
         .during(|| "list persistentvolumeclaims".to_owned())?;
 
-    // A later entry overwrites an earlier one of the same group. Reverse the list, so that the
-    // first claim of each group is the one that remains.
+    // Collect the claims into a map by broker group. A later entry overwrites an earlier entry of
+    // the same group, so iterate in reverse to keep each group's first claim.
     Ok(claims
         .items
         .into_iter()

@@ -337,8 +337,9 @@ async fn reconcile_cluster(
         .elections
         .replace_watch(&context.client, &plan, &snapshot);
 
-    // Execute the plan, unless the cluster is paused or *on hold*, which means that it cannot be
-    // changed to match its spec. The status is written in either case.
+    // Execute the plan, unless the cluster is paused or *on hold*. A cluster is on hold if its spec
+    // asks for an impossible change, such as a switch to or from dledger. The status is written
+    // even if the plan is not executed.
     if !plan.cluster.paused && !plan.is_on_hold {
         match execute(context, cluster, &plan, &snapshot).await {
             Ok(report) => merge_report(&mut plan, report),
@@ -421,7 +422,8 @@ async fn observe_cached(
     let name = &validated.name;
     let status = cluster.status.as_ref();
 
-    // A new spec may need Secrets that do not exist yet, and only `read_snapshot` creates them.
+    // Do not use the cache if the spec has changed. The new spec may need Secrets that do not exist
+    // yet, and those are created only on the uncached path, in `read_snapshot`.
     if status.and_then(|s| s.observed_generation) != cluster.metadata.generation {
         return None;
     }
@@ -494,8 +496,9 @@ async fn read_snapshot(
 /// Reconciles the Secrets, and returns a client with the credentials that the servers require.
 ///
 /// If the TLS Secret that the spec names is unusable, this function records the problem in
-/// `observed`. The servers then keep their current TLS settings, and the client falls back to those
-/// settings. The fallback also fails if the current settings name the same unusable Secret.
+/// `observed`. The servers then keep their current TLS settings, so the client is built from those
+/// settings instead. If the servers already use the unusable Secret, no client can be built, and
+/// the function fails.
 async fn reconcile_secrets_and_build_admin(
     context: &ReconcileContext,
     cluster: &RocketCluster,
@@ -518,8 +521,9 @@ async fn reconcile_secrets_and_build_admin(
     }
 }
 
-/// Whether a plan changes nothing. A plan that only waits for pods or their servers also counts as
-/// a no-op, because watches report when a pod changes.
+/// Whether a plan changes nothing, so that the reconcile can rely on the cached snapshot. This
+/// includes a plan that only waits for pods or their servers: when a pod changes, a watch
+/// invalidates the snapshot.
 fn is_noop(plan: &ReconcilePlan) -> bool {
     plan.outdated.is_empty()
         && plan.disruption.is_none()
@@ -645,8 +649,9 @@ async fn report_failure(
     progress: Option<(&ReconcilePlan, &ObservedCluster)>,
     error: Error,
 ) -> Result<Action, Error> {
-    // Drop the cached snapshot, which may have been read for an earlier spec. With such a snapshot,
-    // the next reconcile could find nothing to do, and would not retry the failed step.
+    // Drop the cached snapshot, so that the next reconcile reads the objects again and retries the
+    // failed step. The snapshot may date from an earlier spec, and a plan made from it could
+    // wrongly find nothing to do.
     let namespace = cluster.namespace().unwrap_or_default();
     context
         .snapshots

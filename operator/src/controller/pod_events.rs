@@ -18,13 +18,15 @@ use operator_executor::with_existing_brokers;
 
 use crate::controller::context::ReconcileContext;
 
-/// Events are read only for pods that have been missing for this long. Most pods exist by then.
+/// How long the cluster must have waited for a pod before the operator reads the events about that
+/// pod. Most pods are created within this time, and need no such request.
 const QUERY_AFTER_SECONDS: i64 = 5;
 /// The maximum number of pods whose events are read. A status message names at most this many pods,
 /// so reading more would be useless.
 const MAX_QUERIED_PODS: usize = 5;
-/// An event is still considered if it occurred up to this many seconds before a reconcile first
-/// found the pod missing.
+/// How many seconds before the start of the wait for a pod an event may have occurred, and still
+/// explain that wait. The wait starts only when a reconcile notices the problem, so Kubernetes may
+/// have reported the cause earlier.
 const EVENT_SLACK_SECONDS: i64 = 60;
 
 /// The event reason with which Kubernetes reports that it has lost contact with a pod's node.
@@ -198,11 +200,10 @@ fn time(event: &Event) -> Option<Timestamp> {
         .or(creation_time)
 }
 
-/// Returns the newest message that is not older than `not_before`, preferring messages that name
-/// `pod`.
+/// Returns the newest event message that names `pod`, ignoring events older than `not_before`.
 ///
-/// If no message names `pod`, a message about another pod is returned. A StatefulSet stops at the
-/// first pod that it cannot create, so the failure of that other pod also explains why `pod` is
+/// If no message names `pod`, returns the newest of the other messages. A StatefulSet stops at the
+/// first pod that it cannot create, so the failure of another pod can also explain why `pod` is
 /// missing.
 fn latest_message(pod: &str, events: &[Event], not_before: i64) -> Option<String> {
     let messages = events

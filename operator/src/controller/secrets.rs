@@ -104,8 +104,9 @@ impl AdminClientCache {
     }
 }
 
-/// The passwords in the brokers' Secrets, by the namespace and name of the cluster, and then by the
-/// number of the Secret.
+/// Remembers the passwords in the brokers' Secrets, so that a deleted Secret can be recreated. The
+/// outer key is the namespace and name of the cluster. The inner key is the password generation,
+/// because each password rotation creates a new Secret.
 #[derive(Default)]
 pub(crate) struct BrokerPasswordCache(Mutex<HashMap<(String, String), HashMap<i32, String>>>);
 
@@ -305,7 +306,8 @@ impl SecretReconciler<'_> {
         Ok(Some(bundle))
     }
 
-    /// Returns the content of a TLS Secret. A Secret that no server uses yet is verified first.
+    /// Returns the content of a TLS Secret. If no server uses the Secret yet, first checks that its
+    /// certificates work for mutual TLS, so that a broken Secret is not rolled out.
     async fn pem(
         &self,
         secret: &str,
@@ -395,7 +397,8 @@ impl SecretReconciler<'_> {
         check_user(&secret_name, &data)?;
         remembered_passwords.insert(namespace, cluster, generation, data.get(security::PASSWORD));
 
-        // Keep the copy of the initial user up to date.
+        // The brokers' Secret contains a copy of the initial user's credentials. Update that copy
+        // if the credentials have changed.
         let desired_data = security::broker_secret_data(&data, initial_user);
         if desired_data != data && !self.validated.paused {
             self.write_if_ours(&secret_name, &desired_data).await?;

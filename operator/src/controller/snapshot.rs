@@ -165,7 +165,8 @@ pub(super) async fn read(
     let topic_placements =
         metadata_record.and_then(|map| map.data.as_ref()?.get(PLACEMENTS).cloned());
 
-    // Keep only the ConfigMaps with the managed-by label, which drops the metadata record.
+    // Drop the ConfigMaps that lack the managed-by label. That excludes the metadata record, which
+    // the controller of topics, consumer groups and users maintains.
     config_maps.retain(|map| {
         map.labels()
             .get(LABEL_MANAGED_BY)
@@ -238,9 +239,9 @@ fn observed_claim(claim: &PersistentVolumeClaim, pods: &[Pod]) -> Option<(String
 
     let needs_remount = pod.is_some_and(|pod| needs_remount(claim, pod));
 
-    // The claim's size is the larger of its requested size and its capacity. The capacity can
-    // exceed the request, because the operator does not raise the request of a volume that is
-    // already large enough.
+    // The claim's size is the larger of its requested size and its capacity. A volume can be larger
+    // than requested, and the request then stays lower: the operator raises a request only if the
+    // volume itself is too small.
     let capacity = claim
         .status
         .as_ref()
@@ -270,7 +271,8 @@ fn observed_claim(claim: &PersistentVolumeClaim, pods: &[Pod]) -> Option<(String
 /// The kubelet should expand the file system while the volume is mounted. If it has not done so in
 /// time, the pod has to mount the volume again.
 fn needs_remount(claim: &PersistentVolumeClaim, pod: &Pod) -> bool {
-    // The claim has this condition from when the volume has grown until the file system has.
+    // Kubernetes sets the condition `FileSystemResizePending` once the volume has grown, and
+    // removes it once the file system has grown too.
     let mut conditions = claim
         .status
         .iter()
@@ -283,7 +285,8 @@ fn needs_remount(claim: &PersistentVolumeClaim, pod: &Pod) -> bool {
         return false;
     };
 
-    // A restart cannot help a pod that was created after the volume grew.
+    // A pod that was created after the volume grew has already mounted the larger volume, so
+    // restarting that pod cannot help.
     let waited_seconds = super::status::now().0.as_second() - pending_since.0.as_second();
     pod_created_at <= pending_since && waited_seconds >= ONLINE_RESIZE_SECONDS
 }
@@ -592,7 +595,8 @@ pub(super) fn failure_reason(pod: &Pod) -> Option<String> {
         .or_else(|| unschedulable_reason(pod))
 }
 
-/// Returns why a container is waiting, unless it will start by itself.
+/// Returns why a container is waiting, if the container needs intervention. Containers that are
+/// just starting normally are ignored.
 fn waiting_container_reason(status: &PodStatus) -> Option<String> {
     let init_containers = status.init_container_statuses.iter().flatten();
     let main_containers = status.container_statuses.iter().flatten();

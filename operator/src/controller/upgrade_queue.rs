@@ -21,8 +21,8 @@ use crate::error::{Error, KubeResultExt};
 /// Whether a cluster may apply its update to a new operator version.
 pub(super) enum UpdateDecision {
     ApplyNow,
-    /// The cluster must wait. The `blocker` of the pending upgrade gives the reason. No blocker is
-    /// set for a cluster that is paused or on hold.
+    /// The cluster must wait. The `blocker` of the pending upgrade gives the reason. If that field
+    /// is `None`, the cluster waits because it is paused or on hold.
     Wait(PendingUpgrade),
 }
 
@@ -41,15 +41,16 @@ pub(super) async fn try_start(
     if plan.cluster.paused || plan.is_on_hold {
         return Ok(UpdateDecision::Wait(update));
     }
-    // A hibernated cluster could not finish the update, and all other clusters would wait for it.
+    // Do not start updating a hibernated cluster. It could not finish the update, and so would
+    // block all other clusters in the queue.
     if plan.cluster.hibernated {
         update.blocker = Some(UpgradeBlocker::hibernated());
         return Ok(UpdateDecision::Wait(update));
     }
 
-    // If an earlier reconcile has started an update, continue it. Continue even if the operator's
-    // version has changed since, because the newer version may repair a failing update. With the
-    // manual policy, continue only if the target version is still the same.
+    // If an earlier reconcile has started an update, continue it. If the operator has been upgraded
+    // again in the meantime, continue with the newer version, which may repair a failing update.
+    // The exception is the manual policy, under which the newer version is treated as a new update.
     let is_manual = cluster.spec.updates.policy == UpdatePolicy::Manual;
     let may_continue = !is_manual || status::is_updating_to(cluster.status.as_ref(), &update.to);
     if is_updating(cluster) && may_continue {
@@ -83,7 +84,8 @@ pub(super) async fn try_start(
         }
     }
 
-    // Announce the update. This makes the cached list outdated, so clear the cache.
+    // Announce the update in the cluster's status, so that the other clusters wait for it. The
+    // cached list of clusters does not show the announcement, so clear that cache.
     let previous_status = cluster.status.as_ref();
     let generation = cluster.metadata.generation;
     let updating_status =

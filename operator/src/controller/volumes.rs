@@ -110,8 +110,9 @@ fn label_patch(
         return None;
     }
 
-    // In a merge patch, null removes an entry. A label that has been dropped from the spec gets
-    // null. The annotation gets null if the spec has no labels.
+    // A merge patch removes the entries that are set to null. So set a label to null if it has been
+    // dropped from the spec. If the spec has no labels at all, do the same with the annotation that
+    // lists their keys.
     let all_keys = old_spec_keys
         .split_terminator(',')
         .chain(desired_labels.keys().map(String::as_str));

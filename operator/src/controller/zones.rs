@@ -12,7 +12,8 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::{Api, Client, ResourceExt as _};
 use operator_core::build::LABEL_ZONE;
 
-/// A Node is read again after this time, even if the last read was forbidden.
+/// How long the zone of a Node is cached. If the operator was not allowed to read the Node, it also
+/// waits this long before it tries again.
 const MAX_AGE: Duration = Duration::from_secs(600);
 
 /// The zone of each node that was read recently.

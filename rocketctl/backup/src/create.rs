@@ -129,8 +129,9 @@ impl BackupSourceStore {
             .is_some_and(|(name, _)| self.last_backup_by_this_process.as_ref() == Some(name))
     }
 
-    /// Like [`crate::prune()`], but prunes only backups that are known to contain an earlier state
-    /// of this store's log.
+    /// Like [`crate::prune()`], but spares the backups that may have messages which this store
+    /// lacks. These are the backups from before the last gap or truncation in the log, or all
+    /// backups if the newest one is not known to come from this store.
     pub async fn prune(
         &self,
         repository: &BackupRepository,
@@ -516,8 +517,9 @@ async fn upload_rest_of_log(
 ///
 /// # Errors
 ///
-/// Fails if the store's bytes in the range of a lost part differ from the bytes that were saved.
-/// For the log of a dledger group, such a difference is not an error.
+/// Fails if the store's bytes in the range of a lost part differ from the bytes that were saved. A
+/// dledger log is exempt, because a restore rewrites the headers of its entries. For such a log,
+/// the store's current bytes are uploaded instead.
 async fn reupload_missing_parts(
     repository: &BackupRepository,
     log: &ReadOnlyCommitLog,
@@ -635,7 +637,8 @@ async fn is_prefix_of_backup(
         return Ok(false);
     };
 
-    // Logs with different file sizes count as different logs.
+    // If the store's log files have another size than the saved files, the store has a different
+    // log.
     if extent.segment_size != segment_size {
         return Ok(false);
     }
@@ -713,7 +716,8 @@ fn check_continuity(
         return Ok(BackupLogContinuity::Continues(0));
     }
 
-    // Logs with different file sizes count as different logs.
+    // If the store's log files have another size than the saved files, the store has a different
+    // log.
     let segment_size = last_backup.segment_size;
     if extent.segment_size != segment_size {
         return Ok(BackupLogContinuity::Diverged);
@@ -796,9 +800,10 @@ fn add_files(root: &Path, files: &mut BTreeMap<String, Vec<u8>>) -> Result<(), B
         for name in list_files_to_save(&directory_path)? {
             let path = directory_path.join(&name);
 
-            // Two files record how far timer messages have been delivered. `newest` may count a
-            // message as delivered before the delivered message is on disk, whereas `synced` never
-            // does. So if `synced` has a record, save its content under the name `newest`.
+            // Two files record how far timer messages have been delivered. The file `newest` may
+            // count a timer as delivered before the resulting message is on disk, whereas the file
+            // `synced` never does. So if `synced` has a record, back up that record in place of the
+            // content of `newest`.
             let synced_progress = if name == "newest" {
                 let file = path.with_file_name("synced");
                 store::synced_timer_progress(&file).map_err(BackupError::io("read", &file))?

@@ -32,7 +32,8 @@ pub struct BackupManifest {
     pub time: i64,
     /// The time of the first backup after the last gap or truncation in the log, or 0 if the log
     /// has never had a gap or truncation. Backups from before this time have messages that the
-    /// current log lacks, so they are pruned only on request.
+    /// current log lacks. Automatic pruning therefore spares them; only an explicit
+    /// [`crate::prune()`] deletes them.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub continuous_since: i64,
     /// Whether the log is that of a dledger group.

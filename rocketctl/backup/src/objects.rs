@@ -313,8 +313,9 @@ impl BackupRepository {
         }
     }
 
-    /// Returns the sorted names of all objects below `directory`. The names are relative to
-    /// `self.directory`. If `after` is given, only names that sort after `after` are returned.
+    /// Returns the sorted names of all objects in the repository's subdirectory `directory`. The
+    /// names are relative to the repository, so they begin with `directory`. If `after` is given,
+    /// only the names that sort later than it are returned.
     pub(crate) async fn list(
         &self,
         directory: &str,

@@ -11,9 +11,9 @@ pub const MAX_PART: u64 = 64 << 20;
 /// The number of bytes at the end of a backed-up log that are compared with a store, to check that
 /// the store's log continues the backed-up log.
 const TAIL: u64 = 4096;
-/// The longest time that a stored message is assumed to need until it is synced to disk. A backup
-/// includes only synced messages, so it may lack messages that are younger than this.
-/// (`flushCommitLogThoroughInterval` is 10 s.)
+/// The assumed upper bound on the time between storing a message and syncing it to disk. A backup
+/// includes only synced messages, so it may lack messages that are younger than this. The value is
+/// well above the broker's `flushCommitLogThoroughInterval` of 10 s.
 const SYNC_DELAY_MS: i64 = 60_000;
 
 /// Returns the range of the last `TAIL` bytes of a log that spans `start..end`. The range is
@@ -139,11 +139,12 @@ pub(crate) const RAFT_HEAD_BYTES: u64 = 1 << 20;
 pub struct RestoreCandidateFreshness {
     /// The end of the saved log.
     pub end_phy_offset: u64,
-    /// The version of the saved users file.
+    /// The version of the saved users file. Among backups with the same log, a restore prefers the
+    /// one with the newest version.
     ///
-    /// Backups with the same log can have different versions, because a slave copies the users file
-    /// some seconds after the log. A restore prefers the newest version. If a cluster is restored
-    /// with new Secrets, this file is the only source of the users' permissions.
+    /// The versions can differ because a slave copies the users file some seconds after the log.
+    /// The file matters because it is the only source of the users' permissions if a cluster is
+    /// restored with new Secrets.
     pub users_file_version: i64,
     /// The time at which the consumer offsets were saved.
     pub consumer_offsets_time_ms: i64,
@@ -195,9 +196,9 @@ pub fn unused<'a>(
 /// Returns the new content of `older`, or `None` if that file should stay unchanged. The file stays
 /// unchanged if there are no rows to add, or if one of the files has no such table.
 ///
-/// The file also stays unchanged if both files begin with a checksum. The checksum shows that the
-/// broker also keeps the table in its log. Changing the file would make that broker load the table
-/// from the file instead of from the log.
+/// The file also stays unchanged if both files begin with a checksum. Such files come from a broker
+/// that also keeps the table in its commit log, and that should load the table from there. If the
+/// file were changed, the broker would load the table from the file instead.
 pub fn add_rows(older: &[u8], newer: &[u8], table: &str) -> Option<Vec<u8>> {
     if [older, newer]
         .iter()

@@ -57,9 +57,10 @@ impl PartReader {
 }
 
 /// Returns the corrupted records in the log of `manifest`. `receiver` must yield the parts of that
-/// log in order. Blocks.
+/// log in order. This function blocks while it waits for a part.
 ///
-/// Returns an empty list if the parts end early, because the sender then reports the reason.
+/// If the channel closes before the last part, the result is an empty list rather than an error.
+/// The sender of the parts reports why it has stopped.
 pub(crate) fn find_corrupted(
     manifest: &BackupManifest,
     receiver: mpsc::Receiver<DownloadedPart>,
@@ -75,10 +76,12 @@ pub(crate) fn find_corrupted(
     corrupted
 }
 
-/// Whether `records` is only the header of a Raft frame that is split between two parts.
+/// Whether the corruption reported in `records` is harmless, because it covers only a Raft frame
+/// header that is split between two parts of the backup.
 ///
-/// A restore rewrites these headers. If one of the two parts was saved before a restore and the
-/// other one after it, the header does not match its checksum. The next restore corrects that.
+/// A restore rewrites frame headers. If one of the two parts was saved before a restore and the
+/// other part after it, the two halves of the header do not fit together, and the header fails its
+/// checksum. The next restore rewrites the header again, which repairs it.
 fn is_split_frame_header(manifest: &BackupManifest, records: &CorruptedRecords) -> bool {
     let start = records.range.start;
     let inside_header = start + 1..start + FRAME_HEADER as u64;

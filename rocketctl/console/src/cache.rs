@@ -41,27 +41,29 @@ const RETRY_BACKOFF: Duration = Duration::from_secs(5);
 const STALE_AFTER: Duration = Duration::from_secs(5);
 /// Responses that no page has used for this long are evicted.
 const EVICT_AFTER: Duration = Duration::from_secs(600);
-/// The maximum number of points in a trend. With one point for each page refresh, a full trend
-/// covers half an hour.
+/// The maximum number of points in a *trend*, the time series of a consumer group's lag. With one
+/// point for each page refresh, a full trend covers half an hour.
 const MAX_POINTS: usize = 360;
-/// The maximum number of trends that are kept.
+/// The maximum number of consumer groups for which a trend (a time series of the lag) is kept.
 const MAX_TRENDS: usize = 2_000;
 
 /// How old a response may be on a detail page.
 pub(crate) const DETAIL_TTL: Duration = Duration::from_secs(3);
 /// How old a response may be in a list.
 pub(crate) const LIST_TTL: Duration = Duration::from_secs(12);
-/// The average time between two requests, for a page that queries all brokers. The spacing is
-/// fixed, so in a larger cluster each broker is queried less often.
+/// The average time between two requests of a page that queries all brokers. The TTL of the
+/// responses is chosen to keep this spacing, so in a larger cluster each broker is queried less
+/// often.
 const REQUEST_SPACING: Duration = Duration::from_millis(200);
 /// How old a response may be if its content seldom changes.
 pub(crate) const LONG_TTL: Duration = Duration::from_secs(30);
 
-/// The factor by which the overview page multiplies [`REQUEST_SPACING`] for requests about
-/// consumers. The wider spacing leaves most of the page's requests for the status of brokers.
+/// When a TTL is computed, each request of the overview page about consumers counts as this many
+/// requests. Consumer statistics are therefore refreshed less often, and most of the requests that
+/// the page sends are for the status of brokers.
 const OVERVIEW_REQUEST_WEIGHT: usize = 6;
-/// The number of queues or topics in a response that count as one additional request when a TTL is
-/// computed. A large response is therefore refreshed less often.
+/// The number of rows (queues or topics) in a response that are considered as costly as one
+/// request. A TTL grows with the number of requests, so a large response is refreshed less often.
 const ROWS_PER_REQUEST: usize = 200;
 /// The maximum age of the consumer statistics on the overview page, no matter how many consumer
 /// groups there are.
@@ -181,8 +183,8 @@ impl<T: Send + Sync + 'static> TtlCache<T> {
     /// Returns the cached response of the server at `address` about `subject`.
     ///
     /// If the last request is older than `ttl`, this function starts a refresh with `fetch`. It
-    /// waits for a refresh in flight until the reader's deadline, but does not wait if the last
-    /// request failed.
+    /// waits for a refresh in flight until the reader's deadline. It does not wait if the last
+    /// request failed, because the refresh will probably fail too.
     ///
     /// If the refresh is still in flight afterwards, the old value is returned. A value that is
     /// older than `ttl` plus [`STALE_AFTER`] is left out of the response.
@@ -207,8 +209,9 @@ impl<T: Send + Sync + 'static> TtlCache<T> {
     /// Marks the entry of `key` as used, and starts a refresh if the entry has expired. Concurrent
     /// pages share one refresh.
     ///
-    /// Returns a receiver with which to wait for the running refresh. Returns `None` if no refresh
-    /// is running, or if the last request failed.
+    /// Returns a receiver with which to wait for the running refresh. Returns `None` if there is
+    /// nothing worth waiting for: no refresh is running, or the last request failed, so that the
+    /// refresh will probably fail too.
     fn refresh_if_expired<F>(
         &self,
         reader: &CacheReader,
@@ -1348,7 +1351,8 @@ impl CacheReader {
     }
 }
 
-/// Converts an error into a refusal, so that the server does not count as unresponsive.
+/// Converts any error into `AdminError::Refused`, as if the server had responded with an error
+/// code. Unlike a timeout, a refusal does not make the server count as unresponsive.
 fn as_refusal(address: &str, error: AdminError) -> AdminError {
     match error {
         AdminError::Refused { .. } => error,

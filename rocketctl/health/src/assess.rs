@@ -167,8 +167,8 @@ fn expected_size(group: &BrokerGroupObservation) -> usize {
     };
 
     // With fixed roles, only one particular broker can be the master. If no master is registered,
-    // that broker is missing and must be counted too. With elections, any of the registered brokers
-    // may become the master.
+    // that broker is missing, so expect one more broker than are registered. With elections, the
+    // lack of a master implies no missing broker, because any member may become the master.
     let has_registered_master = group.brokers.iter().any(|b| b.is_registered_as_master);
     let elects_master = reports().any(|report| report.elects_master);
     let lacks_fixed_master = !has_registered_master && !elects_master;
@@ -236,7 +236,8 @@ fn assess_send_failures(
 ) -> Option<Finding> {
     let are_failures_explained = other_findings.iter().any(|finding| match finding.reason {
         Reason::QuotaExhausted => true,
-        // A corrupted log is critical for consumers, but the broker still accepts messages.
+        // A corrupted log does not explain failed sends. It is critical for consumers, but the
+        // broker still accepts messages.
         Reason::CommitLogCorrupted => false,
         _ => finding.description.severity == Severity::Critical,
     });

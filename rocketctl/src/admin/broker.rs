@@ -240,7 +240,8 @@ fn message_loss(key: &str, old: &str, new: &str) -> Option<MessageLoss> {
         .zip(number(old))
         .is_some_and(|(new, old)| new < old);
 
-    // A permission that is not a number counts as readable, and a negative number as unreadable.
+    // Whether a value of `brokerPermission` lets consumers read. A value that is not a number is
+    // assumed to allow reading, and a negative number is treated as 0.
     let is_readable =
         |perm: &str| number(perm).is_none_or(|p| p.max(0) & i64::from(PERM_READ) != 0);
 

@@ -252,7 +252,7 @@ fn print_lite_lag(lite: &LiteTopicLagSummary) {
 }
 
 /// Checks that at least one master knows the consumer group. If a master refuses the lookup for
-/// lack of permission, the group is assumed to exist.
+/// lack of permission, the existence of the group cannot be checked, and the check passes.
 pub(super) async fn require_group(admin: &AdminClient, group: &str) -> Result<()> {
     let mut failure = anyhow!("no broker knows the group {group}");
     for master in admin.masters(None).await?.values() {

@@ -395,10 +395,12 @@ async fn member_addresses(
 /// Asks the leader of a dledger group to transfer its leadership, waits for the transfer, and
 /// prints the result. Returns the new leader's id.
 ///
-/// `old_leader_address` is the address of the current leader. `to` is the id of the member
-/// that should take over, or `None` for any other member. `accept_loss` is the option
-/// `--accept-loss`, which is rejected here. `name_of_id` turns a member's id into the name to
-/// print.
+/// `old_leader_address` is the address of the current leader. `to` is the id of the member that
+/// should take over, or `None` for any other member. `name_of_id` turns a member's id into the name
+/// to print.
+///
+/// Fails if `accept_loss` (the option `--accept-loss`) is set, because only a member with all
+/// messages can lead a dledger group.
 pub(crate) async fn transfer_leadership(
     admin: &AdminClient,
     old_leader_address: &str,

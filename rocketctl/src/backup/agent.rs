@@ -278,8 +278,9 @@ impl AgentState {
             .values()
             .filter(|entry| entry.result.is_none())
             .map(|entry| entry.requested_at + SYNC_DELAY)
-            // Skip requests that were already due at the last backup attempt. That attempt did not
-            // fulfill them, so they wait for the planned retry.
+            // Skip requests that were already due at the last backup attempt. That attempt failed
+            // to fulfill them, and counting them here would cause an immediate retry. They wait for
+            // the retry after `planned` instead.
             .filter(|due_at| {
                 status
                     .last_attempt_at

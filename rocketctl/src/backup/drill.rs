@@ -44,8 +44,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// that serves clients.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The percentage of the file system that a drill leaves free. With less free space, a kubelet
-/// evicts pods by default.
+/// The percentage of the file system that a drill leaves free. By default, the kubelet begins to
+/// evict pods when less space than this is free.
 const FREE_PERCENT: u64 = 15;
 /// The name under which the [`RestoreDrillHistory`] is saved as a note in the object store.
 const HISTORY_NOTE: &str = "drill";
@@ -89,7 +89,8 @@ struct RestoreDrillHistory {
 impl RestoreDrillHistory {
     /// Returns the time until the next drill is due.
     fn due_in(&self, every: Duration, now_ms: i64) -> Duration {
-        // The last result is outdated if a later drill was interrupted.
+        // Ignore the last result if a later drill has started but not finished. The next drill is
+        // then scheduled as a retry of the interrupted one.
         let last = if self.unfinished == 0 {
             self.last.as_ref()
         } else {

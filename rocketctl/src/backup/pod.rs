@@ -303,8 +303,8 @@ async fn choose_backup(
     };
     let group_backup = best_backup_of(group).await?;
 
-    // The other groups are checked only before the first start, and only if the operator has
-    // provided the list of the new cluster's groups in a file.
+    // Skip the check of the other groups if the cluster has already started, or if the operator has
+    // not provided the list of the new cluster's groups.
     let cluster_groups = args.read_numbers(GROUPS_KEY)?;
     if has_cluster_started || cluster_groups.is_empty() {
         return Ok(group_backup);

@@ -509,7 +509,8 @@ impl Kubectl {
             None => self.broker_pod_name(&cluster_name, pod_suffix)?,
         };
 
-        // Remove the pod in either case, so that fencing never lists it twice.
+        // First remove the pod from the list. This unfences the pod, or avoids a duplicate entry if
+        // the pod is fenced again below.
         fenced_pods.retain(|other| *other != pod);
         if should_fence {
             fenced_pods.push(pod.clone());

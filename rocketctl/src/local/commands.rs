@@ -291,8 +291,8 @@ fn run_supervisor(
     }))?;
 
     if !args.supervise {
-        // The cluster may have been stopped by `down --delete-data`, which is about to delete the
-        // data. The message is worded to be true in that case, too.
+        // The message must also be true if `down --delete-data` has stopped the cluster and is
+        // about to delete the data. That is why it says "until".
         say!(
             "{} is stopped; its data stays in {} until `rocketctl down --delete-data`",
             directory.title(),

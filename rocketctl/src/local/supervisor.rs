@@ -346,9 +346,9 @@ impl Supervisor {
 
 const LAST_TO_STOP: u8 = 2;
 
-/// Returns the stage of the shutdown in which a pod stops. Pods of the same stage stop
-/// concurrently. In a broker group with elections, any member may become the master at any moment,
-/// so all members are in the same stage.
+/// Returns the stage of the shutdown in which a pod stops: masters first, then slaves, then name
+/// servers. Pods of the same stage stop concurrently. In a broker group with elections, all members
+/// stop with the masters, because any of them may become the master at any moment.
 fn shutdown_stage(pod: &LocalPodSpec) -> u8 {
     match pod.configured_role {
         Some(ConfiguredBrokerRole::Master | ConfiguredBrokerRole::Elected) => 0,

@@ -441,8 +441,9 @@ const GROUPS: TableLayout = TableLayout {
 
 /// Returns the offsets of a group in `topic`, or in all topics if no topic is given.
 ///
-/// Fails if no broker knows the group. If the group has no offsets, returns an empty result if the
-/// group is online in clustering mode, and fails if the group is offline or in broadcasting mode.
+/// Fails if no broker knows the group. If the group has no offsets, the result is empty only for an
+/// online group in clustering mode. An offline group without offsets is an error. So is a
+/// broadcasting group, whose consumers store their offsets themselves.
 pub(super) async fn consume_stats(
     call: &CommandContext,
     group: &str,
@@ -1086,8 +1087,8 @@ async fn monitor(call: CommandContext) -> Result<()> {
     .await
 }
 
-/// Returns the name of the file for a consumer's report. The consumer chooses its id, so the id must
-/// not be able to name another directory.
+/// Returns the name of the file for a consumer's report. The consumer chooses its own id, so
+/// slashes in the id are replaced. Otherwise the id could direct the file into another directory.
 fn report_file_name(client_id: &str) -> String {
     client_id.replace('/', "_")
 }

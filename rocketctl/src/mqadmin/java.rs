@@ -49,8 +49,8 @@ fn padded_cell(value: &Value, flags: &str) -> String {
     }
 }
 
-/// Formats a value without padding. `precision` truncates a string, and sets the number of decimal
-/// places of a number.
+/// Formats a value without padding. For a string, `precision` is the maximum number of characters.
+/// For a number, it is the number of decimal places.
 fn cell(value: &Value, precision: Option<usize>) -> String {
     match (value, precision) {
         (Value::String(text), Some(max_chars)) => text.chars().take(max_chars).collect(),

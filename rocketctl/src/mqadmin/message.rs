@@ -366,7 +366,8 @@ fn write_body_file(message: &MessageExt) -> Result<String> {
     Ok(path)
 }
 
-/// Whether `--bodyFormat` is given. Fails if the option names a charset other than UTF-8.
+/// Whether the user has asked for the message body by passing `--bodyFormat`. Fails if the option
+/// names a charset other than UTF-8.
 fn wants_body(call: &CommandContext) -> Result<bool> {
     require_utf8(call.get("bodyFormat"))?;
     Ok(call.get("bodyFormat").is_some())
@@ -383,8 +384,8 @@ fn require_utf8(charset: Option<&str>) -> Result<()> {
     }
 }
 
-/// Fetches the route of `topic`. If the command has the option `--cluster` and the option is given,
-/// fetches the route for the cluster's name instead.
+/// Fetches the route of `topic`. If the user has passed `--cluster`, which not all commands define,
+/// that option's value is used as the topic name instead.
 async fn route_for(call: &CommandContext, topic: &str) -> Result<TopicRouteData> {
     let route_topic_option = call.matches.try_get_one::<String>("cluster").ok().flatten();
     let route_topic = route_topic_option.map_or(topic, |name| name.trim());
@@ -1023,8 +1024,8 @@ async fn consume(call: CommandContext) -> Result<()> {
 
         let mut range = QueueReadRange::new(&call, queue, address).await?;
 
-        // Start at `--offset`. If that offset is past the end of the range, the command is
-        // finished, because `--offset` is allowed only with a single queue.
+        // Start at `--offset`. If that offset is past the end of the range, end the command. No
+        // other queue is left to read, because `--offset` is allowed only with a single queue.
         if let Some(offset) = offset {
             if offset > range.end_offset {
                 say!(

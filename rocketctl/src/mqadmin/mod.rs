@@ -42,7 +42,7 @@ struct CommandSpec {
     name: &'static str,
     about: &'static str,
     options: &'static [OptionSpec],
-    /// The long names of some options. At least one of these options must be given.
+    /// The long names of the options of which the user must give at least one.
     requires_one_of: &'static [&'static str],
     /// Whether the command has a result that `--output json` can show.
     has_json_output: bool,

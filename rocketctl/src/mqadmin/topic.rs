@@ -363,7 +363,7 @@ async fn show_route(call: CommandContext) -> Result<()> {
         crate::output::print(&listing.text());
         say!("{}", "-".repeat(TABLE_WIDTH));
 
-        // The row of totals has the number of broker groups in the column of their names.
+        // In the row of totals, the column for the broker name shows the number of broker groups.
         let broker_names: BTreeSet<&str> = route
             .queue_datas
             .iter()

@@ -332,8 +332,8 @@ pub(crate) struct LocalClusterState {
     #[serde(rename = "supervisor")]
     pub(crate) supervisor_pid: u32,
     pub(crate) phase: LocalClusterPhase,
-    /// The revision number of the last applied manifest. After `up` has submitted a manifest, it
-    /// waits until this field reaches that manifest's number.
+    /// A counter that increases with each step of applying a manifest, and when a manifest is
+    /// rejected. After `up` has submitted a manifest, it waits for a state with a higher revision.
     pub(crate) revision: u64,
     /// Why the last manifest could not be applied.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -443,7 +443,7 @@ pub(crate) fn select(
 pub(crate) enum ConfiguredBrokerRole {
     Master,
     Slave,
-    /// Member of a dledger group.
+    /// The broker is a member of a dledger group, so an election determines its role.
     Elected,
 }
 

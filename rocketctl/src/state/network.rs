@@ -8,8 +8,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use anyhow::{Result, bail};
 use serde::{Deserialize, Serialize};
 
-/// The highest value that the last octet of a pod's address can have. If a cluster has its own /24
-/// network, this is also the highest slot that a pod can get.
+/// The highest value of the last octet of a pod's address. In a cluster with its own /24 network,
+/// that octet is the pod's slot number, so this is also the highest slot.
 const LAST_HOST: u8 = 254;
 /// The slot of the first name server. A slot is the number that determines a pod's address or
 /// ports. Brokers begin at a higher slot, so that all name servers get consecutive slots.

@@ -407,7 +407,8 @@ fn migrate_permission(kind: &str, name: &str, permission: &str) -> PolicyEntryIn
         ("Allow", allowed_actions)
     };
 
-    // A group may be listed under the name of its retry topic.
+    // A `plain_acl.yml` file may list a group under the name of its retry topic, so strip that
+    // prefix.
     let name = name.trim();
     let name = name.strip_prefix(RETRY).unwrap_or(name);
     PolicyEntryInfo {

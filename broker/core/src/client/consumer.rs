@@ -599,8 +599,8 @@ impl ConsumerGroupState {
     ) -> bool {
         let version = data.sub_version;
 
-        // If the versions are equal, only the connection that sent `current` can change the
-        // subscription.
+        // With equal versions, neither subscription is newer. So accept a change only from the
+        // connection that sent `current`.
         if version == current.data.sub_version {
             return current.sender_connection_id == info.connection_id && *data != *current.data;
         }

@@ -25,8 +25,8 @@ impl ForcedRebalanceTable {
         self.is_tracking_pulls.store(true, Ordering::Relaxed);
     }
 
-    /// Records that `group` has pulled, if `start_recording_pulls` is in effect. The group must
-    /// exist.
+    /// Records that `group` has pulled, if `start_recording_pulls` is in effect. Call this only for
+    /// an existing group, because the set of recorded names has no size limit.
     #[inline]
     pub fn note_pull(&self, group: &str) {
         if self.is_tracking_pulls.load(Ordering::Relaxed) {

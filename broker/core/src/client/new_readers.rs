@@ -13,8 +13,8 @@ use runtime::sync::Mutex;
 /// How long an entry stays in the table of new readers. Stock consumers commit an offset for each
 /// of their queues well within this time.
 const LIFETIME: Duration = Duration::from_secs(120);
-/// The capacity of the table. If there is no room for a group, that group may read old messages
-/// that it could have skipped, but it never misses a message.
+/// The capacity of the table of new readers. If a group does not fit, it may read old messages that
+/// it could have skipped, but it never misses a message.
 const MAX_ENTRIES: usize = 10_000;
 
 /// The point at which a consumer group began to read a topic. The group may skip to the end of a

@@ -20,7 +20,8 @@ use crate::stored_message::{copy_of, text_property};
 
 /// The maximum number of messages read and delivered in one batch.
 pub(super) const BATCH_MESSAGES: usize = 1024;
-/// The maximum size of a delivery batch. It is far below the size of the tail ring.
+/// The maximum size of a delivery batch. It is far below the size of the tail ring, the memory
+/// buffer that holds the newest part of the log.
 pub(super) const BATCH_BYTES: usize = 1024 * 1024;
 /// The retry delay after a message could not be stored (upstream `DELAY_FOR_A_PERIOD`).
 pub(super) const RETRY_AFTER: Duration = Duration::from_millis(10_000);

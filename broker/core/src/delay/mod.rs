@@ -1,4 +1,5 @@
-//! Messages that are delivered later, either after a delay level or at a specific time.
+//! Messages that are delivered later, either after the delay of a delay level or at a specific
+//! time.
 
 pub mod delivery;
 pub mod schedule;

@@ -761,8 +761,9 @@ impl ScheduleMessageService {
                 clock_rollbacks,
             );
 
-            // An early message can leave only with a timer slot. Timer messages can be stored only
-            // in this broker's own log, so no slot is given if `target` is another master.
+            // A message that is not due yet can leave its level only by being converted to a timer
+            // message. Timer messages can be stored only in this broker's own log, so nothing is
+            // converted if `target` is another master.
             let is_early = due_at > now;
             let timer_slot_ms = if is_early && delivers_to_own_log {
                 self.timer_slot_if_expiring(phy_offset, due_at)?
@@ -770,8 +771,8 @@ impl ScheduleMessageService {
                 None
             };
 
-            // If an early message has to stay, stop, because the later messages of the level are
-            // not due either.
+            // If a message is not due and is not converted, stop. The later messages of the level
+            // are not due either.
             if is_early && timer_slot_ms.is_none() {
                 return Ok((messages, NextLevelMessage::DueAt(due_at)));
             }

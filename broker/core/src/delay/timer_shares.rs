@@ -22,8 +22,9 @@ const WINDOW_MS: i64 = 30_000;
 const MAX_BYTES_PER_WINDOW: u64 = 4 << 30;
 /// A message counts as at least this size, which limits the number of small messages.
 const MIN_MESSAGE_BYTES: u64 = 1 << 10;
-/// The number of windows that are counted for each user. They cover more than five days. If a user
-/// has messages in more windows, the latest windows are not limited.
+/// The maximum number of windows that are tracked for each user, enough for more than five days.
+/// Beyond that number, the windows furthest in the future are dropped, so the user's messages in
+/// them are not limited.
 const MAX_WINDOWS: usize = 1 << 14;
 
 /// A record for the timer topic or the schedule topic.
@@ -81,8 +82,8 @@ impl TimerShares {
         self.0.lock().bytes_per_window = bytes;
     }
 
-    /// Whether `user` may add `record`. A user is not limited while no other user has used timers,
-    /// because there is nobody else to delay.
+    /// Whether `user` may add `record`. The limit protects other users' timers from delays, so it
+    /// applies only once a second user has scheduled messages.
     pub fn has_room(&self, user: &str, record: ScheduledRecord) -> bool {
         let usage = self.0.lock();
         let Some(windows) = usage.windows_by_user.get(user) else {

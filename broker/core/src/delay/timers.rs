@@ -403,14 +403,16 @@ impl TimerMessageService {
             timer_queue_offset: progress.queue_offset,
             master_timer_queue_offset: progress.queue_offset,
             // When an Apache master restarts, it adopts the progress with the highest
-            // `version_counter`.
+            // `version_counter`. Using the read time as the counter makes the most advanced
+            // progress win.
             version_counter: progress.read_time_ms,
             ..TimerCheckpoint::default()
         };
 
         let mut bytes = checkpoint.encode().to_vec();
         bytes.extend(progress.encode());
-        // All messages that count as delivered lie below this position.
+        // Append the log position that the receiver's log must reach before it may use this
+        // progress. All messages that count as delivered lie below that position.
         bytes.extend(self.store.confirm_offset().to_be_bytes());
         Some(bytes)
     }
@@ -662,7 +664,8 @@ impl TimerMessageService {
             return Err(error.into());
         }
 
-        // Fill the index. From an unreliable wheel, only `read_time_ms` is used.
+        // Fill the index with the wheel's entries. If the wheel is unreliable, discard the entries
+        // and keep only `read_time_ms`.
         let is_wheel_unreliable = self.settings.rocksdb_enabled || !has_checkpoint;
         if is_wheel_unreliable {
             entries.clear();
@@ -732,9 +735,9 @@ impl TimerMessageService {
         let expiring_range = inputs.expiring_commit_log_range;
         let now = self.clock.now_ms();
         if is_delivering && now < work.progress.read_time_ms {
-            // The clock is behind `read_time_ms`, the time that delivery has already reached. If
-            // the difference is small, wait until the clock has caught up. A larger difference
-            // means that the clock was set back.
+            // The clock is behind `read_time_ms`, the time that delivery has already reached. A
+            // small difference may be clock skew between brokers, so wait until the clock has
+            // caught up. A larger difference means that the clock was set back.
             let may_be_clock_skew = now + MAX_CLOCK_SKEW_MS >= work.progress.read_time_ms;
             if may_be_clock_skew {
                 self.leave_for_next_step(expiring_range);
@@ -846,8 +849,9 @@ impl TimerMessageService {
         inbox.expiring_commit_log_range = inbox.expiring_commit_log_range.take().or(expiring_range);
     }
 
-    /// Takes the inputs for this step out of the inbox. The destination is only copied, and stays
-    /// in the inbox. A peer's progress also stays there as long as this broker is delivering.
+    /// Takes the inputs for this step out of the inbox. Two inputs stay there: the destination,
+    /// which is only copied, and a peer's progress, which is not taken while this broker is
+    /// delivering.
     fn take_inputs(&self, work: &mut TimerWorkerState) -> TimerInbox {
         let mut inbox = self.inbox.lock();
         if inbox.destination.is_none() || inbox.end_offsets_at_promotion.is_some() {
@@ -909,7 +913,8 @@ impl TimerMessageService {
         expiring_range: Option<Range<u64>>,
         has_unindexed: bool,
     ) -> Result<bool, DueMessageDeliveryError> {
-        // A slot that is being delivered must not be changed.
+        // Copy nothing while a slot is partly delivered, because copying could change that slot's
+        // messages.
         if work.current_slot.is_some() {
             return Ok(false);
         }
@@ -994,8 +999,8 @@ impl TimerMessageService {
         let store = &self.store;
         let position = entry.phy_offset;
 
-        // A starting dledger member does not know yet how much of its log is committed, so a record
-        // in the unconfirmed part is not considered lost.
+        // A starting dledger member does not know yet how much of its log is committed. A record in
+        // the unconfirmed part may still be valid, so do not consider it lost.
         let is_unconfirmed = store.is_raft_log()
             && (store.confirm_offset()..store.appended_offset()).contains(&position);
         if position < store.min_phy_offset() || is_unconfirmed {
@@ -1004,7 +1009,7 @@ impl TimerMessageService {
 
         match self.read_index_entry_at(position) {
             Ok(Some(stored)) => stored.due_ms != entry.due_ms || stored.size != entry.size,
-            // An unreadable record may be lost, and a needless rebuild does no harm.
+            // Treat an unreadable record as lost. At worst, the index is then rebuilt needlessly.
             Ok(None) | Err(_) => true,
         }
     }
@@ -1290,8 +1295,8 @@ impl TimerMessageService {
                 && (other.topic == topic.as_bytes() || has_same(property::REAL_TOPIC))
         };
 
-        // A delivered message is stored in its real topic. Recalls and copies are stored in the
-        // timer topic.
+        // Search both topics in which a superseding record can be stored: a delivered message is in
+        // its real topic, and recalls and copies are in the timer topic.
         for queried_topic in [topic, TIMER_TOPIC] {
             let matches = self
                 .store
@@ -1611,7 +1616,8 @@ impl TimerMessageService {
             *self.progress.lock() = confirmed;
         }
 
-        // If all confirmed progress is synced, another call is needed only for unconfirmed progress.
+        // All confirmed progress is already synced. Ask to be called again only if some progress
+        // still awaits confirmation.
         if confirmed == work.fsynced_progress {
             let has_unconfirmed_progress = !work.unconfirmed_progress.is_empty();
             return Ok(has_unconfirmed_progress.then_some(PROGRESS_POLL_INTERVAL));

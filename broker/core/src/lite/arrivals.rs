@@ -95,8 +95,9 @@ impl DeferredLiteArrivals {
             return self.current.take();
         }
 
-        // A message that arrives from now on queues the lite topic again, because a subscriber that
-        // is already marked may have checked the lite topic before that message.
+        // Take the lite topic out of `queued_topics` now, so that a message that arrives during the
+        // marking queues the topic again. A subscriber that is already marked may have checked the
+        // topic before that message arrived.
         let topic = self.queue.pop_front()?;
         self.queued_topics.remove(&topic);
         Some(ReadyMarking {

@@ -735,7 +735,8 @@ impl TableInner {
             if evicts_others {
                 let notices = self.notices_for_other_subscribers(key, name);
 
-                // The table remembers at most `broker_quota` evictions.
+                // Evictions are remembered so that their notices can be repeated. Compute how many
+                // more fit into the table, which remembers at most `broker_quota` of them.
                 let free_count = rules
                     .broker_quota
                     .saturating_sub(self.eviction_count + new_eviction_count);

@@ -26,12 +26,13 @@ const SCAN_PAGE_TOPICS: usize = (MAX_READY_TOPICS - UNRESERVED_TOPICS) / 2;
 #[derive(Debug, Default)]
 pub(super) struct WildcardReadyLiteTopics {
     pub(super) ready: ReadyLiteTopics,
-    /// False while a new scan is needed. That is the case for a new list, and after a scan was
-    /// requested, for example because a lite topic did not fit.
+    /// Whether a scan has begun since the list was created, and since a scan was last requested. A
+    /// scan is requested, for example, when a lite topic does not fit into the list.
     has_begun_scan: bool,
     /// Where the unfinished scan continues, if there is one.
     scan_cursor: Option<usize>,
-    /// A weak reference to the claim that a thread holds while it runs a step of the scan.
+    /// Shows whether a thread is running a step of the scan. That thread holds the matching `Arc`
+    /// for the duration of the step.
     running_step: Weak<()>,
 }
 
@@ -82,8 +83,9 @@ impl WildcardReadyLiteTopics {
         Some((claim, *self.scan_cursor.get_or_insert(0)))
     }
 
-    /// Adds the lite topics that a step has found. Ignores a step that was claimed from an earlier
-    /// list of the group.
+    /// Completes a step of the scan, and adds the lite topics that it has found to the ready list.
+    /// Does nothing unless `claim` belongs to this list: the group's list may have been replaced
+    /// while the step was running.
     fn finish_step(&mut self, claim: &Arc<()>, names: &[Arc<str>], next_cursor: Option<usize>) {
         if !self.running_step.ptr_eq(&Arc::downgrade(claim)) {
             return;

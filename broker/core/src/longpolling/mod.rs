@@ -84,7 +84,7 @@ pub const SLICE_POLLS: usize = 64;
 /// reference to the queue.
 type QueueKey = usize;
 
-/// A fork of the log that the consumer of a pull has not crossed.
+/// A fork (a point at which the log lost its tail) that the consumer of a pull has not crossed yet.
 pub struct ForkAhead {
     /// The consumer that sent the pull.
     pub consumer: ConsumerIdentity,
@@ -439,7 +439,8 @@ impl PullRequestHoldService {
         let mut table = self.table.lock();
         self.remove_abandoned_slice(&mut table);
 
-        // Stale entries are removed too, so that the task does not wait for their deadlines.
+        // Remove the pulls whose deadline has passed. Also drop the deadlines of pulls that are
+        // already gone, so that the maintenance task does not wake up for them.
         let mut expired = Vec::new();
         for _ in 0..SLICE_POLLS {
             let Some(pull) = table.pop_due_or_stale_deadline(now) else {

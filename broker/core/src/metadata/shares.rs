@@ -34,34 +34,41 @@ const MAX_ENTRIES_PER_USER: usize = 10_000;
 /// The charge must expire because the entry may never appear, for example if a transaction is
 /// rolled back.
 const DEFERRED_CHARGE_RELEASES: u32 = 720;
-/// The capacity for retry and dead-letter topics, which have no limit of their own.
+/// How many retry and dead-letter topics the users' shares allow for. No configuration key limits
+/// these topics separately.
 pub(crate) const GROUP_TOPIC_CAPACITY: usize = 4 * MAX_AUTO_CREATED_GROUPS;
-/// The capacity for forbidden pairs of group and topic, which have no limit of their own.
+/// How many read bans the users' shares allow for. A ban forbids one group to read one topic, and
+/// no configuration key limits the number of bans.
 pub(crate) const FORBIDDEN_PAIR_CAPACITY: usize = MAX_AUTO_CREATED_GROUPS;
-/// The capacity for remembered deletions of topics, which have no limit of their own.
+/// How many deleted topics the users' shares allow for. The broker remembers deleted topics, and no
+/// configuration key limits their number.
 pub(crate) const DELETED_TOPIC_CAPACITY: usize = MAX_AUTO_CREATED_GROUPS;
 
-// The sizes below estimate an entry with a long name while it is in use. A topic, and a group on a
-// topic, each have 2.5 KiB of statistics after a day.
+// In the memory parts below, the size of an entry assumes that the entry is in use and has a long
+// name. Statistics take 2.5 KiB after a day, for each topic and for each group on a topic.
 
-/// A topic with its statistics and eight open queues.
+/// The memory for topics. An entry is a topic with its statistics and eight open queues.
 const TOPICS: MemoryPart = MemoryPart::new(32, 8 << 10);
-/// A retry or dead-letter topic with its statistics, one open queue, and the group's offset.
+/// The memory for retry and dead-letter topics. An entry is such a topic with its statistics, one
+/// open queue, and the group's offset.
 const GROUP_TOPICS: MemoryPart = MemoryPart::new(24, 6 << 10);
-/// The settings of a consumer group.
+/// The memory for the settings of consumer groups.
 const GROUPS: MemoryPart = MemoryPart::new(8, 1 << 10);
-/// A pair of group and topic with its statistics and the offsets of eight queues. Each extra block
-/// of the pair's queues, with its offsets and leases, counts as another entry.
+/// The memory for consumer offsets. An entry is a pair of group and topic, with its statistics and
+/// the offsets of eight queues. If the topic has many queues, each extra block of queues counts as
+/// another entry, which covers that block's offsets and leases.
 const OFFSETS: MemoryPart = MemoryPart::new(32, 4 << 10);
-/// A light queue or lite topic.
+/// The memory for light queues and lite topics.
 const LIGHT_QUEUES: MemoryPart = MemoryPart::new(16, 512);
-/// An offset in a light queue that cannot be stored compactly, because its group never commits.
+/// The memory for consumer offsets in light queues. The size of an entry assumes an offset that
+/// cannot be stored compactly, because its group never commits.
 const LIGHT_QUEUE_OFFSETS: MemoryPart = MemoryPart::new(16, 1 << 10);
-/// A pair of a group and a topic that the group is forbidden to read.
+/// The memory for read bans. An entry is a group and a topic that the group is forbidden to read.
 const FORBIDDEN_PAIRS: MemoryPart = MemoryPart::new(2, 1 << 10);
-/// The name of a deleted topic, which is remembered until its messages have left the log.
+/// The memory for the names of deleted topics. A name is remembered until the topic's messages have
+/// left the log.
 const DELETED_TOPICS: MemoryPart = MemoryPart::new(2, 256);
-/// A block of open queues.
+/// The memory for the extra queues of large topics. An entry is a block of open queues.
 const QUEUE_BLOCKS: MemoryPart = MemoryPart::new(16, 16 << 10);
 
 /// A user may not add another entry to a crowded table.
@@ -77,17 +84,18 @@ pub struct ShareUsedUp {
 pub(crate) struct TableUsage {
     pub(crate) limit: usize,
     pub(crate) entries: usize,
-    /// How many of [`Self::entries`] do not count toward [`Self::limit`]. They still need memory.
+    /// How many of [`Self::entries`] are exempt from [`Self::limit`]. Exempt entries still need
+    /// memory.
     pub(crate) exempt_entries: usize,
 }
 
 /// The time at which an admitted entry will appear in its table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Creation {
-    /// While the request is served.
+    /// The entry appears while the request is served.
     Immediate,
-    /// At an unknown time, for example when a delayed message is delivered. The table may be crowded
-    /// by then, so such an entry is always charged to its user.
+    /// The entry appears at an unknown time, for example when a delayed message is delivered. The
+    /// table may be crowded by then, so such an entry is always charged to its user.
     Deferred,
 }
 
@@ -131,7 +139,8 @@ impl TableShares {
         self.memory_capacity != usize::MAX
     }
 
-    /// Whether the table has neither a limit nor a memory limit, so that there is nothing to share.
+    /// Whether the table may grow without bound: `limit` is `usize::MAX`, and the process has no
+    /// memory limit. Users then need no shares.
     pub(crate) fn is_unlimited(&self, limit: usize) -> bool {
         limit == usize::MAX && !self.has_memory_limit()
     }
@@ -203,9 +212,9 @@ impl TableShares {
             admitted_names.push(name);
         }
 
-        // All names fit, so charge them. A deferred entry appears in the table only later. Its
-        // charge survives `DEFERRED_CHARGE_RELEASES` calls of `release`, which would otherwise take
-        // the missing entry for a deleted one.
+        // All names fit, so charge them. A deferred entry appears in the table only later, and
+        // until then `release` would mistake it for a deleted entry. So its charge is made to
+        // survive `DEFERRED_CHARGE_RELEASES` calls of `release`.
         for name in admitted_names {
             let releases_left = charges.entry(name.as_ref().into()).or_default();
             if creation == Creation::Deferred {
@@ -227,8 +236,11 @@ impl TableShares {
             .min(MAX_ENTRIES_PER_USER)
     }
 
-    /// Releases the charges for entries that were deleted. If the table is not crowded, releases the
-    /// charges for all entries, except for those that have yet to appear.
+    /// Gives users back the room of their deleted entries, by releasing the charges for them.
+    ///
+    /// Charges are needed only while the table is crowded. If it is not, the charges for existing
+    /// entries are released too. An admitted entry that has yet to appear in the table stays
+    /// charged.
     pub(crate) fn release(&self, usage: TableUsage, exists: impl Fn(&str) -> bool) {
         let is_crowded = self.is_crowded(usage);
         let users: Vec<Box<str>> = {
@@ -238,7 +250,7 @@ impl TableShares {
             ledger.charges_by_user.keys().cloned().collect()
         };
 
-        // Requests may take the lock between two users.
+        // Lock the ledger separately for each user, so that requests can take the lock in between.
         for user in users {
             let mut ledger = self.ledger.lock();
             let Some(charges) = ledger.charges_by_user.get_mut(&user) else {

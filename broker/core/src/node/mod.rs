@@ -36,8 +36,8 @@ use crate::node::settings::BrokerSettings;
 /// program itself.
 const DEFAULT_MEMORY_BUDGET_BYTES: usize = 64 << 20;
 /// How long a broker waits for its master to read the oneway requests that the broker has
-/// forwarded. The master leaves such requests unread while it throttles them because of a low
-/// quota. The wait can be this long because TCP detects a failed master much earlier.
+/// forwarded. If a low quota throttles these requests, the master may leave them unread for a long
+/// time. The long wait does not hide a failed master, because TCP detects that much earlier.
 pub const MAX_FORWARDING_STALL: std::time::Duration = std::time::Duration::from_hours(1);
 
 /// Why [`BrokerNode::write_config`] failed.
@@ -61,7 +61,7 @@ pub enum BrokerLifecyclePhase {
     Running = 1,
     /// Rejecting sends but still serving pulls, while the broker unregisters.
     Draining = 2,
-    /// Closing.
+    /// The broker is closing.
     Stopped = 3,
 }
 

@@ -66,7 +66,7 @@ impl BrokerSettings {
         }
 
         let host_for_clients = parse_host("brokerIP1", &config.broker_ip1)?;
-        // `brokerIP2` is only validated here.
+        // Check that `brokerIP2` is valid. Its parsed value is not needed here.
         parse_host("brokerIP2", &config.broker_ip2)?;
 
         // Stored messages and message ids need an IP address. If `brokerIP1` is a host name, the
@@ -628,8 +628,8 @@ pub struct BrokerSettings {
     pub config_file_hash: String,
     /// The file given with `-c`.
     pub config_path: Option<PathBuf>,
-    /// Whether `httpPort` was left at its default. If so, the broker gives up that port when
-    /// another server needs it.
+    /// Whether `httpPort` was not set explicitly. In that case, the broker runs without its HTTP
+    /// port if the port is in use, or if another of our servers is configured with it.
     pub is_default_http_port: bool,
     /// TLS settings from the command line. They take precedence over `tlsConfigFile`.
     pub tls_options: Vec<(String, String)>,

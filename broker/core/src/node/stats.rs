@@ -22,8 +22,8 @@ pub const SNDBCK_PUT_NUMS: &str = "SNDBCK_PUT_NUMS";
 pub const BROKER_PUT_NUMS: &str = "BROKER_PUT_NUMS";
 pub const BROKER_GET_NUMS: &str = "BROKER_GET_NUMS";
 
-/// Number of samples in each window, as in upstream's `StatsItem`: a minute in steps of 10 s, an
-/// hour in steps of 10 min, a day in steps of 1 h.
+/// The sampling of the minute window, in steps of 10 s. The hour window uses steps of 10 min, and
+/// the day window steps of 1 h, as in upstream's `StatsItem`.
 const MINUTE: StatsSamplingConfig = StatsSamplingConfig {
     sample_interval_ms: 10_000,
     sample_count: 7,

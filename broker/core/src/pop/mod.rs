@@ -38,7 +38,7 @@ use crate::service::ServiceWakeupSignal;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum PopSourceTopicKind {
-    /// In the topic itself.
+    /// The message is in the popped topic itself.
     Topic = 0,
     /// The message is in the pop retry topic that belongs to the consumer group and the popped
     /// topic.

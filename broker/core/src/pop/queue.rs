@@ -189,7 +189,7 @@ pub enum PopLeaseChange {
 /// The messages that an ordered queue can deliver to a consumer next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OrderedPopDecision {
-    /// New messages, from this offset on.
+    /// Deliver new messages, starting at this offset.
     Next(i64),
     /// Messages to redeliver, each as its offset and its number of redeliveries.
     Redeliver(Vec<(i64, u16)>),
@@ -430,15 +430,16 @@ impl QueuePopLeases {
         (id.pop_time == pop_time).then_some(id)
     }
 
-    /// Whether a lease that blocks ordered pops has not expired yet.
+    /// Whether ordered pops are blocked, because one of the queue's first batches still has an
+    /// unexpired lease.
     pub fn has_unexpired_lease(&self, now: i64) -> bool {
         self.first_batches()
             .any(|(_, batch)| batch.invisible_until_ms > now)
     }
 
-    /// Registers unexpired ordered leases again, so that [`Self::collect_expired`] reports them
-    /// when they expire, even if they were already reported once. Returns the time at which the
-    /// next lease expires.
+    /// Makes [`Self::collect_expired`] report each unexpired ordered lease when it expires. This is
+    /// needed after the clock was set back, because such a lease may already have been reported as
+    /// expired. Returns the time at which the next lease expires.
     pub fn rearm_expiry_reports(&mut self, now: i64) -> Option<i64> {
         let unexpired_batches = self
             .batches

@@ -14,12 +14,13 @@ use super::rate::QuotaRateLimiter;
 
 /// The long-term rate at which one user may write to the audit log.
 const MAX_BYTES_PER_SECOND: NonZeroU64 = NonZeroU64::new(32 << 10).unwrap();
-/// A user may be this far ahead of its rate before it has to wait. That allows 4 MiB at once, so
-/// that a script can create thousands of topics at full speed.
+/// The burst allowance: a user may write this much time's worth of audit lines at once before it
+/// has to wait. That is 4 MiB, so that a script can create thousands of topics at full speed.
 const BURST: Duration = Duration::from_secs(128);
 /// The estimated size of an audit line, without the names of the request's resources.
 const LINE_BYTES: usize = 256;
-/// The shortest wait. Without it, a user's many connections would all retry after every line.
+/// The minimum wait of a user who has exceeded the rate. Without a minimum, all of the user's
+/// waiting connections would retry each time the quota allows one more audit line.
 const MIN_DELAY: Duration = Duration::from_millis(100);
 
 /// The rate limiter of each ordinary user who has had an administrative request allowed.

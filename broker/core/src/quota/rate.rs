@@ -21,8 +21,8 @@ const SECOND_NS: u64 = 1_000_000_000;
 /// The allowed burst. A client that was idle may use, at once, as much quota as accrues in this
 /// time.
 const BURST_NS: u64 = SECOND_NS;
-/// The size of a prepayment. As much quota as accrues in this time is taken from the bucket in
-/// advance.
+/// How much quota is prepaid, which means taken from the bucket in advance: the amount that accrues
+/// in this time.
 const ADVANCE_NS: u64 = SECOND_NS / 100;
 /// `governor` needs a whole number of nanoseconds per cell. With at most this many cells per
 /// second, rounding loses less than 1 %. At higher rates, a cell stands for several bytes.

@@ -195,8 +195,8 @@ impl StateLog {
         // were removed on purpose.
         let durable_position = self.store.flushed_offset().min(self.store.confirm_offset());
 
-        // `is_writer` says whether this broker is still the master. If it is not, a new master's
-        // records may have replaced the deletion records. `durable_position` would then refer to
+        // Only the master may finish a deletion. If this broker has lost that role, a new master's
+        // records may have replaced the deletion records, and `durable_position` would refer to
         // those other records. So check the role, and do so after reading the position.
         if !self.is_writer() {
             return Ok(());

@@ -19,7 +19,7 @@ impl EscapedDueMessages {
         self.0.lock().iter().copied().collect()
     }
 
-    /// Adds positions, which must lie in this member's log.
+    /// Adds the log positions of escaped messages. The positions must lie within this broker's log.
     pub fn extend(&self, positions: impl IntoIterator<Item = u64>) {
         self.0.lock().extend(positions);
     }

@@ -125,9 +125,9 @@ impl StateLog {
 
     /// Whether the fork table has changes that must be appended to the log.
     ///
-    /// While the log is empty, a fork alone does not cause a record to be appended. A master's log
-    /// may have been emptied by mistake. In that case, a slave keeps its own copy of the log only
-    /// as long as the master's log stays empty.
+    /// Returns false while the log is empty, so that a fork alone never causes the log's first
+    /// record. This protects against a master's log that was emptied by mistake: a slave keeps its
+    /// own copy of the log only as long as the master's log stays empty.
     pub(super) fn must_log_forks(&self) -> bool {
         self.forks.has_unlogged() && self.store.appended_offset() > self.store.min_phy_offset()
     }

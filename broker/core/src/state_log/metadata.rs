@@ -135,7 +135,8 @@ impl StateLogMetadataManagers {
             return false;
         }
 
-        // A log without users is up to date only if this broker does not write users to the log.
+        // The log contains no users. That is correct if this broker has no cipher, because users
+        // are logged only in encrypted form. Otherwise the log needs a new snapshot.
         let Some(data_version) = logged.version else {
             return self.user_cipher.is_none();
         };

@@ -84,8 +84,9 @@ pub struct StateLog {
     /// See [`Self::read_phy_offset`].
     applied_phy_offset: AtomicU64,
     /// The log position of the last *barrier*, which is a state record with a deletion, an offset
-    /// reset or a new fork. If a snapshot was written after that record, the position lies inside
-    /// the snapshot instead. See [`Self::is_stale`].
+    /// reset or a new fork. A snapshot does not record where the last barrier was, so if a snapshot
+    /// follows the barrier, a position inside that snapshot is used instead. See
+    /// [`Self::is_stale`].
     last_barrier_phy_offset: AtomicU64,
     /// One more than the log position of the last topic deletion that removed queues, or 0 if there
     /// is no such deletion.
@@ -120,8 +121,9 @@ struct StateLogInner {
     /// The part of the log from the first to the last record of the newest snapshot; `None` while
     /// the state is detached.
     snapshot_phy_range: Option<Range<u64>>,
-    /// Whether [`StateLog::detach`] was called to detach the state. The flag is false if the state
-    /// is detached only because it was loaded from JSON files that were as new as the log.
+    /// Whether the state was detached from the log on purpose, by [`StateLog::detach`]. The state
+    /// can also be detached merely because it was loaded from JSON files that were as new as the
+    /// log. The flag is false in that case.
     is_explicitly_detached: bool,
     /// Position of the newest snapshot that is known to be confirmed and on disk.
     durable_snapshot_phy_offset: u64,
@@ -360,8 +362,8 @@ impl StateLog {
         // Let the caller correct the tables while this broker is not the writer yet.
         inner.delay_progress.merge(&prepare());
         if inner.snapshot_phy_range.is_none() {
-            // Treat the progress of timers as logged, so that this progress alone does not trigger
-            // the first snapshot.
+            // The log has no snapshot yet, and any unlogged change would cause one. The progress of
+            // timers alone should not do that, so treat it as logged.
             inner.logged_delay_progress.timers = inner.delay_progress.timers;
         }
 
@@ -381,7 +383,8 @@ impl StateLog {
     /// store.
     fn catch_up_and_lock(&self) -> MutexGuard<'_, StateLogInner> {
         loop {
-            // The store counts the reads that fail because their record awaits repair.
+            // Remember how many reads have failed so far because their record awaits repair. If
+            // this count grows during the catch-up, there is a repair to wait for.
             let wait_count = self.store.repair_wait_count();
             let mut inner = self.inner.lock();
             if self.catch_up_before_writing(&mut inner) {
@@ -504,7 +507,7 @@ impl StateLog {
     }
 
     /// Makes the next [`Self::catch_up`] roll back the changes that are not in the log. Does
-    /// nothing on the writer.
+    /// nothing if this broker is the writer, because the writer can still append those changes.
     pub(crate) fn discard_unlogged(&self) {
         if !self.is_writer.load(Ordering::Acquire) {
             self.must_reload.store(true, Ordering::Release);
@@ -514,11 +517,13 @@ impl StateLog {
     /// Extends the writer's lease by `duration` from now, or indefinitely for `None`. Returns false
     /// if the lease has already expired. Does not block.
     ///
-    /// If the configuration lets a slave take over for an absent master, the master calls this
-    /// function continually. The lease therefore expires only if the master's process is frozen.
+    /// The lease lets a master detect that its process was frozen, in which case a slave may have
+    /// acted for it. If the configuration lets slaves do that, the master calls this function
+    /// continually, so only a freeze makes the lease expire.
     pub fn renew_lease(&self, duration: Option<Duration>) -> bool {
-        // Read the clock before checking the lease. If the process freezes after the check, the new
-        // lease then still counts from before the freeze.
+        // Read the clock before checking the lease. In the opposite order, a freeze of the process
+        // between the two steps would go unnoticed, because the new lease would start after the
+        // freeze.
         let now = self.clock.monotonic();
         let is_valid = !self.has_lease_expired();
         if is_valid {

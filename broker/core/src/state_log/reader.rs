@@ -393,8 +393,9 @@ impl StateLog {
         }
     }
 
-    /// Completes a state that is kept because the log is not newer. Takes from `update`, the state
-    /// in the log, only the parts that the JSON files may lack.
+    /// Called when the current state is kept, because the log is not newer. The current state came
+    /// from JSON files, which may lack some parts. This function takes those parts from `update`,
+    /// the state in the log.
     fn complete_kept_state(&self, update: MergedStateLogChanges, has_foreign_offsets: bool) {
         // A file of offsets that another program has written makes the whole state count as newer.
         // But the files of topics and groups may still lag behind the log. So take these two tables

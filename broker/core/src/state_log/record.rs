@@ -98,7 +98,7 @@ pub(super) enum StateLogRow {
     },
     /// The next offset of each listed light queue. The offset is 0 if the queue was removed.
     LightQueueEnds(OffsetsByLightQueueName),
-    /// Only in snapshots: a group's offsets on light queues.
+    /// A group's consumer offsets on light queues. This row occurs only in snapshots.
     OffsetsByLightQueueName {
         group: String,
         offsets: OffsetsByLightQueueName,
@@ -113,8 +113,8 @@ pub(super) enum StateLogRow {
         /// A log position. The log was at least this long when the snapshot's queue ends were read.
         position: u64,
     },
-    /// Wraps a row that a broker may skip if it does not know that kind of row. This version of the
-    /// broker knows no optional rows, so it skips all of them.
+    /// A row that brokers may skip if they do not know its kind. This lets a later version add new
+    /// kinds of rows. This version knows no optional rows, so it skips them all.
     #[serde(skip_serializing)]
     Optional(IgnoredAny),
 }

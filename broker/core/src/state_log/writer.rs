@@ -237,8 +237,8 @@ impl StateLog {
             return true;
         };
 
-        // The newest snapshot allows the deletion if it lies after the range and becomes durable.
-        // Wait for the flush without holding the lock.
+        // The range may be deleted if the newest snapshot lies after it and becomes durable. Wait
+        // for the flush without holding the lock.
         drop(inner);
         snapshot.start >= range.end
             && self.store.wait_flushed(snapshot.end, FLUSH_TIMEOUT)
@@ -343,8 +343,8 @@ impl StateLog {
         );
 
         if let Err(error) = self.write_rows(inner, rows) {
-            // Put the changes back for the next attempt. Changes of subscriptions cannot be put
-            // back, so a snapshot has to log them.
+            // Put the changes back for the next attempt. The table of subscriptions has no way to
+            // take its changes back, so request a snapshot, which includes them.
             inner.needs_snapshot |= has_subscription_rows;
             if let Some((locks, lock_rows)) = &unlogged_locks {
                 locks.restore_unlogged(lock_rows);

@@ -76,7 +76,8 @@ impl MasterAbsenceTracker {
             // No name server answers. This slave itself may be cut off from the network, so it
             // cannot tell whether it should act.
             None => ActingMasterDecision::NoChange,
-            // This slave is not the registered member with the smallest id.
+            // Only the registered member with the smallest id may act as master, and this slave is
+            // not that member.
             Some(members) if members.keys().next() != Some(&view.broker_id) => self.stop_acting(),
             Some(_) if self.is_acting_master => ActingMasterDecision::NoChange,
             Some(members) => {

@@ -533,7 +533,8 @@ impl HardStateStore for RaftStateFile {
         bytes.push(u8::from(self.sync_flush));
         bytes.extend_from_slice(&state.encode());
 
-        // The first save happens at startup, and a lasting error must make the start fail.
+        // The first save happens at startup. Retry it only while file descriptors are short, so
+        // that a broker that cannot write the file fails to start.
         if !self.has_saved {
             self.store.disk().create_dir_all(&self.directory)?;
             retry_on_shortage(|| self.file.save(&bytes))?;

@@ -66,9 +66,9 @@ const SLOW_WRITE: Duration = Duration::from_millis(100);
 const BACKGROUND_WRITE_PERIOD: Duration = Duration::from_secs(10);
 /// The interval at which the watchdog checks whether the group's thread hangs.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
-/// The delay after which the leader registers with the name servers again when an inactive member
-/// returns. The returning member may have registered as master, and a 4.x name server accepts such
-/// a registration. The leader must overwrite it.
+/// How long the leader waits before it registers with the name servers again, after an inactive
+/// member has become active. That member may have registered as master, and a 4.x name server
+/// accepts such a registration. The leader's new registration overwrites the member's.
 const REGISTER_AFTER: Duration = Duration::from_secs(1);
 /// How many times a leader tries to register if no name server lists it. After these attempts, it
 /// hands the leadership to another member.
@@ -274,7 +274,7 @@ pub fn prepare(
         directory,
         committed_phy_offset: match &raft_state {
             Some(saved) => saved.committed_phy_offset,
-            // Only committed entries are backed up.
+            // A backup contains only committed entries, so the whole restored log is committed.
             None if is_restored_backup => u64::MAX,
             None => 0,
         },
@@ -1023,8 +1023,9 @@ impl RaftDriver {
             self.change_role(role)?;
         }
 
-        // If the log was emptied, this replica's consumer offsets are outdated. The flag for the
-        // *initial copy* records that, and stays set until the replica has caught up again.
+        // If the log was emptied, this replica's consumer offsets are outdated. So mark the replica
+        // as making its *initial copy* of the log, as after a start. The mark is cleared once the
+        // replica has caught up.
         if actions.was_log_reset
             && let Some(broker) = self.broker.upgrade()
         {
@@ -1207,9 +1208,9 @@ impl RaftDriver {
 
         if let Some(leader_term) = &mut self.leader_term {
             leader_term.is_master = false;
-            // This member still leads. Close the gate to new messages. The broker then becomes
-            // master again only after all appended entries are committed and have become part of
-            // the broker's state.
+            // This member is still the Raft leader. Make the store refuse new messages by closing
+            // its *gate*. `try_become_master` makes the broker master again only after all appended
+            // entries are committed and have become part of the broker's state.
             self.store.close_gate();
             self.try_become_master();
             return Ok(());

@@ -102,7 +102,7 @@ pub trait RaftTransportEventHandler: Send + Sync + 'static {
 pub struct InboundRaftMessage {
     /// The message.
     pub message: RaftPeerMessage,
-    /// The frames of its entries, one after the other.
+    /// The frames of the message's log entries, one after the other.
     pub entry_bytes: Vec<u8>,
     _budget_permit: OwnedSemaphorePermit,
 }

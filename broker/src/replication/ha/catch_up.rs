@@ -34,8 +34,9 @@ use super::{HaContext, InSyncReplicaPolicy, TICK, metadata_sync, missing_log, sl
 /// The text that is written to the [marker file](marker_path) if the broker has started with an
 /// empty volume.
 const VOLUME_LOST: &[u8] = b"volume lost";
-/// The minimum duration of a master's lease. A busy machine may pause a process briefly, and such a
-/// pause should not end the lease.
+/// The minimum duration of the *lease* that a running master keeps renewing. If the lease expires,
+/// the master assumes that its process was frozen, and steps down. A busy machine may pause a
+/// process briefly, and the minimum keeps such a pause from ending the lease.
 const MIN_LEASE: Duration = Duration::from_secs(3);
 /// The pause between two polls of the slaves.
 const PAUSE: Duration = Duration::from_millis(300);
@@ -197,8 +198,9 @@ fn may_serve(poll: &SlavePoll, may_lack_messages: bool, may_be_new: bool, is_syn
         return true;
     }
     match (poll.name_server_answered, poll.registered_slaves) {
-        // No slave is registered: either the group is new, or its slaves lost power too and are not
-        // up yet. Only a synchronous master that may lack messages waits for them.
+        // No slave is registered: either the group is new, or its slaves have lost power too and
+        // are not up yet. Wait for slaves only if the group is not new, and this is a synchronous
+        // master that may lack messages.
         (true, 0) => may_be_new || !(is_sync && may_lack_messages),
         // A slave that does not answer may have messages that are missing here.
         (true, _) => !may_lack_messages,
@@ -220,8 +222,9 @@ pub(super) async fn run(context: &HaContext) {
     let is_sync = config.broker_role == BrokerRole::SyncMaster;
     become_master(context, is_sync, may_have_lost(config, &broker.store)).await;
 
-    // Keep renewing the lease. The lease expires only if this process was frozen. A slave may then
-    // have acted as master in the meantime, so step down and catch up again.
+    // Keep renewing this master's *lease*, a deadline that passes only if this process is frozen.
+    // After such a freeze, a slave may have acted as master in the meantime. So step down and catch
+    // up again.
     loop {
         while broker
             .state_log
@@ -351,7 +354,7 @@ impl<'a> CatchUp<'a> {
                         let result = self.recover_metadata(address, slave_info).await;
                         recovery_error = result.err().map(|error| error.to_string());
                     }
-                    // The metadata is copied only once enough slaves have responded.
+                    // Too few slaves have responded so far, so do not copy the metadata yet.
                     Ok(_) => {}
                     Err(error) => {
                         recovery_error = Some(format!("{address} is ahead, but: {error}"))

@@ -277,8 +277,8 @@ impl AssignmentRunner<'_> {
         }
         failover.publish_member_state();
 
-        // A failed save counts as `Unsaved` only if the member leads anyway, so that slaves can
-        // copy its log.
+        // Return `Unsaved` only if `lead` has let slaves connect despite the failed save. Any other
+        // failed save is an error.
         let is_leading = failover.member().leading_epoch() == Some(epoch);
         match save_result {
             Ok(()) => Ok(BeginMasterEpochOutcome::Saved),
@@ -378,8 +378,8 @@ impl AssignmentRunner<'_> {
         let broker = &self.ha_context.broker;
         broker.store.close_gate();
         broker.store.cap_confirm_at_log_end();
-        // A former master becomes a slave at once, because all of its visible messages are
-        // confirmed.
+        // A former master can serve as a slave at once. It need not wait for the new master to
+        // confirm its log, because all messages that its consumers can see are confirmed already.
         Leadership::of(broker).step_down(RoleAfterStepDown::Slave(self.broker_id()), 0);
         self.failover.publish_member_state();
     }

@@ -69,7 +69,7 @@ pub(crate) struct BrokerGroupMismatch {
 /// broker's log.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ReplicationError {
-    // Errors of the other broker.
+    // The following errors are caused by the other broker.
     #[error(transparent)]
     Request(#[from] PeerBrokerRequestError),
     /// Nothing listens on the main port of the elected master. So the master is certainly down, and
@@ -100,7 +100,7 @@ pub(crate) enum ReplicationError {
     #[error("the epoch has ended")]
     EpochEnded,
 
-    // Errors of the comparison of the logs.
+    // The following errors occur while the two logs are compared.
     #[error(
         "log files of {address} have {remote} bytes and ours have {local}: a slave needs the same mappedFileSizeCommitLog as its master. A new value takes effect only in an empty store"
     )]
@@ -129,7 +129,7 @@ pub(crate) enum ReplicationError {
     )]
     TruncationForbidden,
 
-    // Errors of the replication stream.
+    // The following errors concern the replication stream.
     #[error("no name server knows the replication address of the master")]
     HaAddressUnknown,
     #[error("no connection to {address}: {error}")]
@@ -151,7 +151,7 @@ pub(crate) enum ReplicationError {
     #[error("cannot begin at the position of the master's last file: {0}")]
     BeginAtLastFile(Box<ReplicationError>),
 
-    // Errors of this broker.
+    // The following errors are caused by this broker.
     #[error("this slave's log cannot be written")]
     WriteTimeout,
     #[error("this broker's log cannot be flushed")]

@@ -611,8 +611,9 @@ impl HaConnection {
             None => self.begin_fixed_role_stream(first_report, log_end)?,
         };
 
-        // If this call has opened the stream, `first_report` only gave the start position. In that
-        // case, `last_report` is an acknowledgement only if it differs from `first_report`.
+        // If this call has opened the stream, `first_report` was the start position and not an
+        // acknowledgement. If that was the only report, it is also `last_report`. So in this case
+        // `last_report` counts only if the two differ.
         let has_acknowledgement = was_streaming || last_report != first_report;
         if has_acknowledgement {
             let acked_offset = match u64::try_from(last_report) {
@@ -831,10 +832,10 @@ impl HaConnection {
         let is_master = role == ReplicaRole::Master;
 
         match start {
-            // Only a RocketCluster slave asks for an exact position. Such a slave has already
-            // compared its log with this broker's log, so this broker may serve it even without
-            // being master. But while this broker's role is still undecided, the slave is served
-            // only if `accepts_slaves` is set.
+            // Only a RocketCluster slave asks for an exact position, and it has already compared
+            // its log with this broker's log. So this broker may serve that slave even without
+            // being master. A broker whose role is still undecided must also have begun to accept
+            // slaves.
             HaStreamStartPosition::Exactly(position)
                 if role != ReplicaRole::Undecided
                     || self.ha_context.broker.node.accepts_slaves() =>
@@ -924,7 +925,8 @@ impl HaConnection {
     /// - With fixed roles, the heartbeat is an empty chunk. It is due when nothing has been written
     ///   for `haSendHeartbeatInterval`.
     fn queue_heartbeat_if_due(&mut self) {
-        // Controller mode, after the handshake.
+        // In controller mode, once the handshake is done, send the confirm offset and possibly a
+        // ping.
         if let Some(failover) = self.ha_context.failover()
             && let Some(MemberSession { epoch, .. }) = self.member_session
         {
@@ -946,7 +948,7 @@ impl HaConnection {
             return;
         }
 
-        // Fixed roles.
+        // With fixed roles, a heartbeat is due when nothing has been written for a while.
         let heartbeat_interval = milliseconds(
             self.ha_context
                 .broker

@@ -173,8 +173,12 @@ pub(crate) fn request_release(broker: &BrokerState, file: Range<u64>) -> bool {
     false
 }
 
-/// Sends the master the requests that [`request_release`] has scheduled. This function also runs on
-/// a group member that has no role yet because it cannot copy anything from the master.
+/// Sends the master the requests that [`request_release`] has scheduled. Each request asks the
+/// master to copy the waiting messages of a log file to the end of the log, so that this broker can
+/// delete that file.
+///
+/// The requests are sent even while this broker has no role yet. A member that cannot copy anything
+/// from the master stays without a role, but it still has to delete its files.
 async fn send_release_requests(broker: &BrokerState) {
     let state = &broker.metadata_sync;
     let client = broker.node.client();
@@ -409,9 +413,9 @@ impl SlaveSynchronizer {
         let topics = self.fetch_topics(master).await?;
         let no_groups = None;
 
-        // Apply the fetched topics, and keep this slave detached. Skip this if the state log has
-        // grown during the fetch, because the new records may be more recent than the fetched
-        // topics.
+        // Apply the fetched topics. This slave stays *detached*: it does not derive its tables from
+        // the state log. If the state log has grown during the fetch, the call does nothing,
+        // because the new records may be more recent than the fetched topics.
         state_log.detach_unless_grown(state_log_end, || self.copy_tables(topics, no_groups));
 
         // Topics that are still absent are unknown to the master too. Remember them, so that they
@@ -755,8 +759,9 @@ impl SlaveSynchronizer {
             }
         });
 
-        // Sending the offsets requires the master's last offset table. That table is `None` if the
-        // fetched state was discarded above and no earlier round has left a table.
+        // Send the master the offsets that consumers have committed to this slave. That needs the
+        // offset table that was last fetched from the master. The table is missing if this round
+        // has discarded the fetched state and no earlier round has stored a table.
         match &mut self.last_master_consumer_offsets {
             Some(master_offsets) => {
                 push_commits_to_master(&broker, &self.client, master, master_offsets).await
@@ -964,8 +969,9 @@ async fn fetch_slave_progress(
     let offsets = fetch_consumer_offsets(client, slave).await;
     if broker.state_log.is_attached() && slave_info.is_some_and(|info| info.logs_state()) {
         // This broker and the slave both derive their state from the replicated state log. A slave
-        // stops doing so when it acts as master, so this slave has not acted as master. Its delay
-        // offsets and timer progress are therefore no newer than the log, and are not fetched.
+        // that begins to act as master stops deriving its state in this way, so this slave cannot
+        // have acted as master. Its delay offsets and timer progress are therefore no newer than
+        // the log, and need not be fetched.
         return SlaveProgress::with_only_offsets(slave, offsets);
     }
 
@@ -1049,7 +1055,7 @@ pub(crate) async fn recover_offsets(
 /// If a slave has missed a deletion or an offset reset, only its transaction check offset is used.
 /// That slave sends its other consumer offsets once it has caught up.
 fn merge_offsets(broker: &BrokerState, slaves: Vec<PeerConsumerOffsets>) {
-    // Of a slave with stale offsets, keep only the offset of the half message queue.
+    // If a slave's offsets are stale, keep only its offset in the half message queue.
     let half_key = format!("{TRANS_HALF_TOPIC}@{TRANSACTION_GROUP}");
     let usable_offsets = |mut slave: PeerConsumerOffsets| {
         let position = slave.state_log_position;
@@ -1164,8 +1170,9 @@ pub(super) async fn recover_metadata(
     // Apply the records of the copied state log.
     state_log.tick();
 
-    // If the slave is not attached, its tables are newer than those records. A master that has lost
-    // its volume then detaches, so that the slave's tables are copied below.
+    // A broker is *attached* if it derives its metadata from the state log. If the slave is not
+    // attached, its tables are newer than the state log. So a master that has lost its volume
+    // detaches too, which makes the code below copy the slave's tables.
     let is_slave_attached = slave_info.logs_state();
     if is_volume_lost && !is_slave_attached {
         state_log.detach();
@@ -1200,8 +1207,8 @@ pub(super) async fn recover_metadata(
         }
     }
 
-    // Take the slave's request modes only if this master has lost its own, and does not get them
-    // from the state log.
+    // Copy the slave's request modes only if this master has lost its volume, and with it its own
+    // request modes. An attached master needs no copy, because it gets them from the state log.
     if let Some(request_modes) = request_modes
         && is_volume_lost
         && !broker.state_log.is_attached()

@@ -65,9 +65,10 @@ pub(crate) async fn has_log_source(settings: &BrokerSettings, tls: &Arc<TlsConte
 }
 
 /// Returns the path of the marker file for a missing log. A master creates the marker when it
-/// decides to copy its missing log from a slave, and removes the marker when it starts serving. The
-/// consume queues are deleted in between. If the broker restarted at that point and found no
-/// marker, it would mistake its store for a new one.
+/// decides to copy its missing log from a slave, and removes the marker when it starts serving.
+///
+/// During that time, the master deletes its consume queues. Without the marker, a restart would
+/// then find neither a log nor queues, and would mistake the store for a new one.
 pub(super) fn marker_path(config: &BrokerConfig) -> PathBuf {
     Path::new(&config.store_path_root_dir).join("log-missing")
 }

@@ -387,9 +387,9 @@ fn accept_master_announcement(
         );
     }
 
-    // Only remember the announced main address. Storing it in `known_master` would make this slave
-    // copy the restarted master's metadata, which is still stale. The name servers supply the main
-    // address for `known_master` later.
+    // Do not store the announced main address in `known_master` yet. Otherwise this slave would
+    // copy the restarted master's metadata, which is still stale. Keep the address in the HA
+    // client's status instead. The name servers supply the main address for `known_master` later.
     let announced_main_address = request
         .ext(MASTER_ADDRESS)
         .filter(|address| !address.is_empty());
@@ -710,7 +710,8 @@ pub(super) async fn fetch_checksums(
     Ok(checksums)
 }
 
-/// The size of a stock master's log files, if it reports it.
+/// Fetches the size of an Apache master's log files. Returns `None` if the master does not report
+/// the size.
 pub(super) async fn fetch_upstream_segment_size(
     client: &RemotingClient,
     address: &str,
@@ -736,7 +737,8 @@ pub(super) async fn fetch_upstream_config(
     Ok(values.next().map(|value| value.trim().to_owned()))
 }
 
-/// Beginning and end of a stock master's log (request 28), if it reports them.
+/// Fetches the beginning and the end of an Apache master's log (request 28). Returns `None` if the
+/// master does not report them.
 pub(super) async fn fetch_upstream_range(
     client: &RemotingClient,
     address: &str,

@@ -163,9 +163,9 @@ pub enum HaStreamEvent<'a> {
     Ping(u64),
     /// A chunk of this size follows.
     Begin {
-        /// Position of its first byte.
+        /// The log position of the chunk's first byte.
         position: u64,
-        /// Bytes that follow.
+        /// The number of log bytes in the chunk.
         size: u32,
     },
     /// A part of a chunk's data: the bytes of the log that have arrived so far.

@@ -69,8 +69,8 @@ impl MasterEndpoints {
         })
     }
 
-    /// Whether these endpoints match `other`. If they do, a replication stream that was opened to
-    /// `other` may continue. If the name servers currently do not know an address, it matches any
+    /// Whether these endpoints match `other`, so that a replication stream that was opened to
+    /// `other` may continue. An address that the name servers currently do not know matches any
     /// address.
     fn agrees_with(&self, other: &Self) -> bool {
         let agree = |a: &Option<String>, b: &Option<String>| match (a, b) {
@@ -1005,9 +1005,9 @@ impl<'a> HaStreamAppender<'a> {
                 HaStreamEvent::Data {
                     position, bytes, ..
                 } => {
-                    // Check the first data of a connection. If it begins at the store's confirm
-                    // offset, which is always the end of a whole record, it must be the start of a
-                    // new record.
+                    // Check that the first data of a connection begins with a record. The check is
+                    // possible only if that data begins at the store's confirm offset, which is
+                    // always the end of a whole record.
                     let is_first_data = !self.has_appended;
                     self.has_appended = true;
                     if is_first_data

@@ -7,8 +7,9 @@ use std::hash::{BuildHasher as _, RandomState};
 /// The maximum number of half messages that are remembered. Any further half messages are read from
 /// the log in every round.
 const MAX_REMEMBERED: usize = 1 << 20;
-/// For every this many bytes of waiting half messages, [`WaitingHalfMessages::following_allowance`]
-/// grows by one message. Every half message is more than twice this size.
+/// [`WaitingHalfMessages::following_allowance`] is the total size of the waiting half messages,
+/// divided by this value. Every half message is more than twice this size, so each waiting message
+/// adds at least two to the allowance.
 const WAITING_BYTES_PER_FOLLOWING_MESSAGE: u64 = 64;
 
 /// Why a half message is not checked yet.
@@ -52,13 +53,14 @@ impl WaitingHalfMessages {
         self.busy_producers.clear();
     }
 
-    /// How many additional half messages may follow a waiting message before it is copied to the
-    /// end of the queue.
+    /// Returns the amount by which to raise the limit on the half messages that may follow a
+    /// waiting message. A waiting message with more followers than the limit is copied to the end
+    /// of the queue.
     ///
-    /// A fixed limit would not work: with enough waiting messages, the copies of some would push
+    /// A fixed limit would not work. With enough waiting messages, the copies of some would push
     /// the others over the limit in every round. So the allowance grows with the total size of the
-    /// waiting messages. It exceeds their number, and the transactions that fill the rest of it
-    /// write more to the log than copying the waiting messages does.
+    /// waiting messages, and is always larger than their number. Only new transactions can then use
+    /// up the allowance, and these write more to the log than the copying does.
     pub(super) fn following_allowance(&self) -> i64 {
         (self.previous_round_bytes / WAITING_BYTES_PER_FOLLOWING_MESSAGE).cast_signed()
     }

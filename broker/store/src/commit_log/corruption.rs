@@ -9,10 +9,12 @@ use std::time::{Duration, Instant};
 
 use runtime::sync::Mutex;
 
-/// The maximum number of listed ranges. Any further range is found again once there is room.
+/// The maximum number of corrupted ranges in the list. Further ranges are not listed. They are
+/// added when they are found again after the list has shrunk.
 const MAX_CORRUPTED_RANGES: usize = 1024;
 
-/// Called when a corrupted range has been found. It must not use the store.
+/// A callback that is called when a corrupted range has been found. The callback must not use the
+/// store.
 pub type CorruptionListener = Box<dyn Fn() + Send + Sync>;
 
 /// A part of a log file that does not match its checksums.
@@ -47,9 +49,9 @@ pub struct CorruptionReport {
 /// The state of a corrupted range, which decides whether its readers wait or skip it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RangeState {
-    /// Skip nothing, and read again later.
+    /// The range may still be repaired. A reader must not skip its records, and tries again later.
     AwaitingRepair,
-    /// Skip the records in the range.
+    /// The range cannot be restored, or nothing repairs it. A reader skips its records.
     Lost,
 }
 
@@ -66,11 +68,13 @@ struct Entry {
 #[derive(Default)]
 pub(crate) struct CorruptedRanges {
     entries_by_start: Mutex<BTreeMap<u64, Entry>>,
-    /// Whether an entry that has left gaps awaits repair. Readers check this without the lock.
+    /// Whether any range awaits repair whose records are missing from their queues, because a scan
+    /// has skipped the range. Readers check this flag without taking the lock.
     has_pending_gaps: AtomicBool,
     /// Set once a task repairs the ranges. Until then, readers skip them instead of waiting.
     listener: OnceLock<CorruptionListener>,
-    /// The counters. Its list of ranges stays empty.
+    /// The counters of the report. The report's list of ranges is not maintained here, and stays
+    /// empty.
     totals: Mutex<CorruptionReport>,
     /// How often a reader has been told to wait for a repair.
     wait_count: AtomicU64,

@@ -55,9 +55,11 @@ pub(crate) const RECORD_OVERHEAD: usize = 64 << 10;
 /// stored. A longer body would not fit into a frame of the remoting protocol.
 pub(crate) const MAX_STORED_BODY_BYTES: usize = 16 << 20;
 
-/// The first half of `preparedTransactionOffset` if its second half is a header checksum. Upstream
-/// stores a log position in this field, so its first byte is 0. One flipped bit cannot turn either
-/// kind of value into the other.
+/// Marks a record as having a header checksum. The tag fills the first half of
+/// `preparedTransactionOffset`, and the checksum fills the second half.
+///
+/// Upstream stores a log position in that field, so the field's first byte is 0. One flipped bit
+/// cannot turn such a position into the tag, or the tag into a position.
 pub(crate) const CHECKSUM_TAG: [u8; 4] = [0xC5, b'C', b'R', b'C'];
 /// The distance from the start of `preparedTransactionOffset` to the start of the body.
 const CHECKSUM_FIELD_TO_BODY: usize = 8 + 4;
@@ -95,7 +97,7 @@ pub(crate) fn store_timestamp_position(sys_flag: i32) -> usize {
     BORN_HOST_AT + if sys_flag & BORN_HOST_V6 != 0 { 20 } else { 8 }
 }
 
-/// What is at a position of the log.
+/// The kind of data that starts at a position of the log.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum PeekResult {
     Record {

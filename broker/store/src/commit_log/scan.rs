@@ -147,7 +147,8 @@ fn next_after_corruption(
                 log.corrupted_ranges.mark_skipped(position..next);
                 return Ok(Some(next));
             }
-            // Padding counts only if the next file begins with a valid record.
+            // A scan cannot continue at this item, for example because it is padding and the next
+            // file does not begin with a valid record. Keep searching.
             Some(next) => from = next + 1,
             None => from = search_end,
         }

@@ -35,7 +35,7 @@ pub(crate) struct Span {
 /// A range of the log that holds no intact record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CorruptedRecords {
-    /// The log positions. They lie within one file.
+    /// The log positions of the corrupted bytes. The range lies within one file.
     pub range: Range<u64>,
     /// The topic, the queue and the offset of the first record, if its header is intact.
     pub first_message: Option<String>,
@@ -72,8 +72,10 @@ pub fn verify_log(
     let mut corrupted = Vec::new();
     let mut position = range.start;
 
-    // A frame with a wrong checksum. It is reported only if none of its records is. That can happen
-    // if the records were converted from Apache's broker, and so have no header checksum.
+    // The range of the current Raft frame, if the frame's checksum is wrong. Normally one of its
+    // records turns out to be corrupted, and is reported instead. The frame itself is reported only
+    // if all its records look intact. That can happen with records that were converted from
+    // Apache's broker, because they have no header checksum.
     let mut corrupted_frame: Option<Range<u64>> = None;
 
     while corrupted.len() < MAX_REPORTED_RANGES {
@@ -94,7 +96,8 @@ pub fn verify_log(
             continue;
         }
 
-        // Examine the header first, because the search for the next item reads past it.
+        // The item at `position` is not intact. Examine its header before `span_at` searches for
+        // the next item. That search reads on, and the log may be a stream that cannot go back.
         let first_message = verifier.describe_record(position)?;
         let is_cut_off = verifier.is_cut_off(position)?;
         let span = verifier.span_at(position)?;
@@ -119,10 +122,11 @@ pub(crate) struct LogVerifier<'a> {
     end: u64,
     buffer: Vec<u8>,
     buffer_start: u64,
-    /// How many more bytes may be hashed for records that turn out to be invalid. At 0, a search for
-    /// the next item finds none.
+    /// How many more bytes may be checksummed for records that turn out to be invalid. Once this
+    /// budget is 0, a search for the next item gives up.
     search_budget: u64,
-    /// Whether the current walk began at an arbitrary position.
+    /// Whether the current search began at an arbitrary position, which may lie inside a message
+    /// body. The size of what looks like a record is then not trusted.
     may_be_in_body: bool,
 }
 
@@ -205,8 +209,8 @@ impl<'a> LogVerifier<'a> {
             return Ok(Some(position + len));
         }
 
-        // The record was hashed in vain. `search_budget` limits how much of such work a search
-        // does.
+        // The record is invalid, so computing its checksum was wasted work. `search_budget` limits
+        // how many bytes a search may waste in this way.
         self.search_budget = self.search_budget.saturating_sub(len);
         Ok(None)
     }
@@ -275,7 +279,9 @@ impl<'a> LogVerifier<'a> {
             let frame = RaftFrameHeader::parse(rest);
             rest_len < frame.map_or(FRAME_HEADER, |frame| frame.frame_len as usize)
         } else if let PeekResult::Record { size } = record::peek(rest) {
-            // If the record's other lengths end with the log, only its size is corrupted.
+            // The size field may point past the end of the log only because that field is
+            // corrupted. If the lengths of the record's parts add up to exactly the rest of the
+            // log, the record is not cut off.
             rest_len < size && !record::has_consistent_lengths(rest)
         } else {
             rest_len < PREFIX_BYTES
@@ -325,8 +331,10 @@ impl<'a> LogVerifier<'a> {
             });
         }
 
-        // A body can contain bytes that look like an item, so skip the record if its size is known.
-        // A search that began inside a body must not trust a size, because that may be imitated.
+        // The item at `position` is corrupted, so search for the next item. A message body can
+        // contain bytes that look like an item, so search after the record if its size is known.
+        // But if the search began inside a body, the record may itself be such an imitation. In
+        // that case, ignore its size and search from the next byte.
         let known_len = match self.unverified_record(position)?.map(<[u8]>::len) {
             Some(len) if !self.may_be_in_body => len,
             _ => 1,
@@ -372,10 +380,11 @@ impl<'a> LogVerifier<'a> {
     /// Returns the span that contains `position`, which may be any position before the end of the
     /// log.
     ///
-    /// Only the start of a segment is known to be the start of an item. To bound the work, the
-    /// search begins two records' lengths before `position`, possibly in a body that imitates
-    /// items. It has left that body after one record's length, so later spans are real. If the
-    /// imitations cost too much work, the search begins at the start of the segment instead.
+    /// Only the start of a segment is known to be the start of an item, but searching from there
+    /// can take long. So the search begins two maximum record lengths before `position`. That point
+    /// may lie in a message body whose bytes look like items. After one maximum record length, the
+    /// search has certainly left that body, so the spans from there on are real. If checking the
+    /// false items takes too much work, the search starts over at the start of the segment.
     pub(crate) fn span_around(&mut self, position: u64) -> io::Result<Span> {
         let segment_start = position - position % self.segment_size;
         let near_start = position.saturating_sub(2 * MAX_ITEM_BYTES);

@@ -595,7 +595,7 @@ impl ConsumeQueueStore {
                 self.first_real_unit_from(&queue, offset)
                     .map(|real_unit| match real_unit {
                         Some((_, unit)) => unit.end() <= position,
-                        // Only fillers follow.
+                        // There are only fillers from `offset` to the end of the queue.
                         None => true,
                     })
             };

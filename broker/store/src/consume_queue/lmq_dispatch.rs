@@ -171,7 +171,8 @@ impl RecordLmqDispatchPlan {
             if name_index > 0 {
                 out.push(SEPARATOR as u8);
             }
-            // Upstream expects a number for every name, so write 0 for a name without a target.
+            // Upstream expects an offset for every name, so write 0 for a name that has no entry in
+            // `targets`.
             let target = targets.next_if(|target| target.index_in_dispatch_property == name_index);
             let offset = target.map_or(0, |target| {
                 target.queue.end_offset() + target.earlier_records_in_batch

@@ -521,7 +521,8 @@ impl ConsumeQueueStore {
             return Ok(record_offset == Some(offset));
         }
 
-        // For any other queue, the record's first fields suffice.
+        // For a queue that is not a light queue, the first fields of the record's header are enough
+        // for the check.
         const QUEUE_ID_AT: usize = 12;
         let mut head = [0; record::PHY_OFFSET_AT + size_of::<i64>()];
         let read_len = self.log.read(position, &mut head)?;

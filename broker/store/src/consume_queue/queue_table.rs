@@ -23,7 +23,7 @@ pub(crate) struct CheckpointedRange {
     /// The first offset that is stored in the queue's files, whether or not its message is still
     /// readable.
     pub(crate) first_offset: i64,
-    /// The queue offset after the last synced offset.
+    /// The queue offset that follows the queue's last synced entry.
     pub(crate) max_offset: i64,
 }
 

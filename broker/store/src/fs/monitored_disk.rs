@@ -40,7 +40,8 @@ impl RetriedErrors {
 pub(crate) struct MonitoredDisk {
     disk: Arc<dyn Disk>,
     running_count: AtomicUsize,
-    /// One entry for each [`RetryGuard`].
+    /// The threads that currently retry failed operations, each with the errors that it retries.
+    /// There is one entry for each live [`RetryGuard`].
     retrying_threads: Mutex<Vec<(ThreadId, RetriedErrors)>>,
     is_closing: AtomicBool,
 }
@@ -104,7 +105,8 @@ impl MonitoredDisk {
         result
     }
 
-    /// Runs an operation that is safe to repeat.
+    /// Runs an operation that is safe to repeat. After an error, repeats the operation if the
+    /// calling thread has enabled retries for that error.
     fn run<T>(&self, mut operation: impl FnMut(&dyn Disk) -> io::Result<T>) -> io::Result<T> {
         self.run_once(|disk| {
             let mut failure_count = 0;
@@ -166,7 +168,7 @@ impl Disk for MonitoredDisk {
     }
 
     fn fallocate(&self, file: &File, mode: FallocateMode, at: u64, len: u64) -> io::Result<()> {
-        // The callers have a fallback, so they need not wait for the disk.
+        // Never retry this operation, because its callers can do without it.
         self.run_once(|disk| disk.fallocate(file, mode, at, len))
     }
 

@@ -154,7 +154,8 @@ impl CommitLogFlushStateFile {
         }
     }
 
-    /// Records that the log will be written again from this position on.
+    /// Records that the log is truncated at `position`, so that the log no longer counts as synced
+    /// beyond that position.
     pub(crate) fn record_truncation(&self, position: u64) -> Result<(), StoreError> {
         self.change(|state| state.flushed_offset = state.flushed_offset.min(position))
     }

@@ -10,7 +10,7 @@ const MAX_RETAINED_FRAME_BYTES: usize = 1 << 20;
 /// messages can be appended faster than they are indexed. Without this limit, the backlog would
 /// grow to [`MAX_UNDISPATCHED`], at which all messages are refused.
 const INDEX_BACKLOG_THRESHOLD: usize = MAX_UNDISPATCHED / 8;
-/// A message has *many* keys if it has more than this number.
+/// A message with more keys than this is refused while the index has a backlog.
 const FEW_KEYS: usize = 16;
 
 impl MessageStore {
@@ -221,8 +221,9 @@ impl MessageStore {
             return Err(PutError::Busy("too many bytes wait to be written"));
         }
 
-        // Recovery assumes that the unsynced data was at most `max_unflushed_bytes` plus the normal
-        // capacity of the ring. So the bytes beyond that capacity count as unflushed.
+        // Recovery assumes that the unsynced data never exceeds `max_unflushed_bytes` plus the
+        // ring's normal capacity. If this append makes the ring grow beyond that capacity, the
+        // excess must therefore count toward `max_unflushed_bytes`.
         let excess = (unwritten + total).saturating_sub(capacity);
         let unflushed = written.saturating_sub(self.flushed_offset.load(Ordering::Relaxed));
         if unflushed + excess > self.config.max_unflushed_bytes {

@@ -497,8 +497,8 @@ impl MessageStore {
                 return;
             }
 
-            // `from` may lie in the next segment. An empty log begins with the first segment that
-            // is created, so create the current segment first.
+            // `from` may lie in the next segment. In an empty log, creating that segment first
+            // would make the log begin there. So create the current segment before it.
             let current_segment = self.log.ensure(written_end);
             let Ok(segment) = current_segment.and_then(|_| self.log.ensure(from)) else {
                 return;

@@ -14,8 +14,8 @@ use crate::consume_queue::{ConsumeQueue, CqUnit};
 use crate::error::{ReadError, StoreError};
 use crate::store::MessageStore;
 
-/// A read of messages waits until a range has been known for this long. Most repairs take less, so
-/// consumers usually get no error.
+/// How long a read of messages waits for the repair of a corrupted range, counted from the moment
+/// when the range was found. Most repairs take less, so consumers usually get no error.
 const NEW_RANGE_WAIT: Duration = Duration::from_secs(1);
 /// How often a thread that waits for a repair checks again.
 const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -30,9 +30,11 @@ pub struct VerifyCursor {
 }
 
 impl MessageStore {
-    /// Announces that the caller repairs corrupted ranges, or gives them up. From now on, a read of
-    /// such a range fails with a [`ReadError`] instead of skipping it. `listener` is called for
-    /// each new range. Only the first call has an effect.
+    /// Registers a listener that is called for each newly found corrupted range. The caller thereby
+    /// takes on the job of repairing these ranges, or of giving them up.
+    ///
+    /// Without a listener, reads skip a corrupted range. With a listener, a read fails with a
+    /// [`ReadError`] while the range awaits repair. Only the first call has an effect.
     pub fn on_corruption(&self, listener: CorruptionListener) {
         self.log.corrupted_ranges.set_listener(listener);
     }
@@ -57,7 +59,8 @@ impl MessageStore {
         !self.monitored_disk.is_closing()
     }
 
-    /// Waits until the ranges that were found a moment ago are repaired or given up.
+    /// Waits until each recently found corrupted range is repaired or given up, but no longer than
+    /// `NEW_RANGE_WAIT`.
     pub(super) fn wait_for_new_repairs(&self) {
         let ranges = &self.log.corrupted_ranges;
         let deadline = runtime::time::now() + NEW_RANGE_WAIT;
@@ -72,8 +75,8 @@ impl MessageStore {
     /// The end of the last record that is known to be complete in the log's files. The written
     /// bytes of a slave can end inside a record.
     pub(super) fn verifiable_end(&self) -> u64 {
-        // Read the written offset first. If the store was not a slave after that, the offset is the
-        // end of a record.
+        // Read the written offset before checking the store's role. If the check then shows that
+        // the store is not a slave, that offset is the end of a record.
         let written = self.written_offset();
         if self.is_dispatching_from_log() && !self.is_raft_log() {
             self.confirm_offset()
@@ -315,7 +318,8 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Returns the first of these units whose record is in the log, with its offset.
+    /// Returns the first unit at one of `offsets` that points to its own record in the log,
+    /// together with that unit's offset.
     fn first_correct_unit(
         &self,
         queue: &ConsumeQueue,
@@ -345,7 +349,8 @@ impl MessageStore {
             return Ok(false);
         }
 
-        // A slave adds a unit just before its record becomes verifiable, so read past that end.
+        // Read up to the written offset, not just up to `verifiable_end`. A slave adds a unit to
+        // its queue shortly before `verifiable_end` advances past the unit's record.
         let read_at: ReadAt<'_> = &|position, buffer| self.log.read(position, buffer);
         let mut verifier =
             LogVerifier::new(read_at, self.log.segment_size(), self.written_offset());
@@ -364,7 +369,9 @@ impl MessageStore {
             .is_ok_and(|unit| unit.is_some())
     }
 
-    /// Whether a unit may be correct although the log has no intact record for it.
+    /// Whether a unit may be correct although the log has no intact record for it. That is the case
+    /// if the unit points into a missing file or a corrupted range. With `may_have_expired`, the
+    /// unit may also point before the start of the log.
     fn may_be_correct(&self, unit: CqUnit, may_have_expired: bool) -> bool {
         let position = unit.phy_offset as u64;
         unit.is_written()

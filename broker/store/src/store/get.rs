@@ -425,7 +425,7 @@ impl MessageStore {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ReadPurpose {
     Deliver,
-    /// The caller only wants to know whether there are any.
+    /// The caller only wants to know whether any record matches.
     Probe,
 }
 
@@ -455,7 +455,7 @@ enum RecordCopy {
     Found(FilterVerdict),
 }
 
-/// What the filter has said about a record before the record was copied.
+/// The result of filtering a record before it is copied to the output.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum FilterVerdict {
     Rejected,
@@ -705,8 +705,9 @@ impl<'a> QueueScan<'a> {
             return ControlFlow::Break(ScanStop::Unreadable);
         }
 
-        // A unit from a file may be corrupted, so its record must be verified. That happens only
-        // when the record is read from the log's file. So bypass the ring for these units.
+        // A unit that was read from a file may be corrupted, so its record must be verified. A
+        // record is verified only when it is read from the log's file, not when it is copied from
+        // the ring (the log's tail in memory). So bypass the ring for these units.
         if !self.queue.is_light_queue {
             self.ring_start = u64::MAX;
         }
@@ -863,8 +864,9 @@ impl<'a> QueueScan<'a> {
 
     /// Whether `bytes` are an intact record of the scan's queue.
     ///
-    /// The record's own offset may differ from that of its unit, because Apache's broker closes the
-    /// gaps in a queue when it rebuilds that queue.
+    /// The queue offset in the record's header is not compared with the offset of the record's
+    /// unit. The two can differ, because Apache's broker closes the gaps in a queue when it
+    /// rebuilds that queue.
     #[inline]
     fn is_expected_record(&self, bytes: &[u8], phy_offset: u64) -> bool {
         let queue = self.queue;
@@ -872,7 +874,8 @@ impl<'a> QueueScan<'a> {
             return true;
         }
 
-        // A record of a light queue has another topic in its header.
+        // The header did not match this queue. For a light queue that is normal, because the header
+        // names the record's own topic. So check the record without its topic.
         if !record::is_valid(bytes, phy_offset) {
             return false;
         }
@@ -880,14 +883,18 @@ impl<'a> QueueScan<'a> {
             return !record::is_filler(bytes);
         }
 
-        // Without `enableLmq`, a light queue has ordinary files. Its offsets are in the properties.
+        // Without `enableLmq`, a `%LMQ%` queue is stored as an ordinary queue, so `is_light_queue`
+        // is false. Such a queue and the record's offset in it are listed in the record's
+        // properties.
         let offset = self.result.next_begin_offset;
         StoredRecord::parse(bytes, false)
             .is_some_and(|record| record.offset_in(queue.topic(), queue.queue_id()) == Some(offset))
     }
 
-    /// Decides what to do if `unit` does not point to its record. The record is skipped only if it
-    /// has expired or is lost. If the log is intact, the unit is rebuilt.
+    /// Decides what to do if `unit` does not point to a valid record of this queue. If the record
+    /// has expired or is lost, the scan skips it. Otherwise the scan stops, so that the read can be
+    /// repeated. If the log is intact, the unit itself is wrong and is rebuilt, except in a light
+    /// queue.
     #[cold]
     fn examine_invalid_record(&self, unit: CqUnit) -> ControlFlow<ScanStop, RecordCopy> {
         let store = self.store;
@@ -1009,8 +1016,9 @@ impl<'a> QueueScan<'a> {
     fn must_start_over(&self, stop: Option<ScanStop>) -> bool {
         match stop {
             Some(ScanStop::ResponseFull) => false,
-            // Other reads may have used up the time for filters. Deliver what was found, so that a
-            // consumer with a cheap filter does not have to queue behind the expensive ones.
+            // The budget may have run out only because other reads have used up the time that all
+            // filters share. Deliver the messages that were found. A consumer with a cheap filter
+            // then need not wait for a blocking thread behind consumers with expensive filters.
             Some(ScanStop::OverBudget) if self.result.message_count > 0 => false,
             Some(ScanStop::OverBudget) => self.filters_by_properties || self.scanned_units == 0,
             // Start over if a property filter has stopped early, because it has reached the low

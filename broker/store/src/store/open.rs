@@ -275,7 +275,8 @@ fn open_lost_tail_marker(
     let marker = LostTailMarker::open(Arc::clone(disk), &config.root)?;
     let was_restored = log.last_end() > 0 && !file_exists(&**disk, config.root.join("checkpoint"))?;
     if was_restored {
-        // The marker holds the end of the log, which is filled in after the recovery.
+        // The marker stores the end of the log, which is known only after the recovery. Use 0 until
+        // then.
         let placeholder_log_end = 0;
         marker.set(placeholder_log_end);
     }
@@ -534,7 +535,8 @@ fn certainly_flushed_offset(
     }
 
     let Some(recorded_offset) = recorded_offset else {
-        // Assume that only a recent part of the log can be unsynced.
+        // No process has recorded how far the log is synced. Assume that only the last
+        // `max_unflushed_bytes / 2` bytes can be unsynced.
         return end.saturating_sub(config.max_unflushed_bytes / 2);
     };
 

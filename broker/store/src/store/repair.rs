@@ -44,7 +44,8 @@ pub struct LogCopy {
     pub wanted: Vec<u8>,
     /// The bytes of [`RepairPlan::anchor`].
     pub anchor: Vec<u8>,
-    /// The other member's confirm offset, read before the bytes.
+    /// The other member's confirm offset. That member read the offset before it read the bytes of
+    /// this copy.
     pub confirm_offset: u64,
 }
 
@@ -55,7 +56,8 @@ pub enum RepairOutcome {
     Repaired,
     /// The copy has no intact record for the range.
     NoIntactCopy,
-    /// The copy has intact records, but they may belong to another history of the log.
+    /// The copy has intact records, but they were not used, because it is unknown whether the other
+    /// member's log has diverged from this log.
     Undecided,
 }
 
@@ -141,7 +143,8 @@ impl MessageStore {
             return Ok(RepairOutcome::NoIntactCopy);
         }
 
-        // Without proof of a common history, accept only what the other member has confirmed.
+        // If it is unknown whether the two logs have diverged, accept only the items below the
+        // other member's confirm offset.
         if history == History::Unknown {
             items.retain(|item| item.end <= copy.confirm_offset);
         }
@@ -157,8 +160,9 @@ impl MessageStore {
         };
         let pieces = items.iter().map(|item| (item.start, bytes_of(item)));
 
-        // Restore the records' queue entries (*units*) before the log. After a crash in between, a
-        // read then finds the corrupted range again.
+        // Restore the records' queue entries (*units*) before overwriting the log. If the broker
+        // crashes between the two steps, a later read follows these units and finds the corrupted
+        // range again.
         for item in &items {
             self.restore_unit(bytes_of(item))?;
         }
@@ -201,7 +205,7 @@ impl MessageStore {
                     continue;
                 }
 
-                // One equal header settles the question.
+                // If even one record header is equal in both logs, they have the same history.
                 let header_end = span
                     .range
                     .end
@@ -269,7 +273,8 @@ impl MessageStore {
         })
     }
 
-    /// Adds a repaired record to its queue if recovery had to leave a gap for it.
+    /// Restores the queue entry of a repaired record, if recovery had to put a filler in that
+    /// entry's place.
     fn restore_unit(&self, bytes: &[u8]) -> Result<(), StoreError> {
         let Some(record) = StoredRecord::parse(bytes, false) else {
             return Ok(());
@@ -368,14 +373,15 @@ impl MessageStore {
 
         let (is_fillable, store_timestamp) = self.with_verifier(|verifier, _| {
             let is_fillable = if self.is_raft_log() {
-                // The index and the term in the header of a Raft frame cannot be made up. So the
-                // range must be exactly one record, as shown by its size field or its inner
-                // lengths.
+                // A filler can replace a record, but not the header of a Raft frame, whose index
+                // and term would be unknown. So the range must be exactly one record, as shown by
+                // the record's size field or by the lengths of its parts.
                 let bytes = verifier.bytes(range.start..range.start + len.min(MAX_ITEM_BYTES))?;
                 let has_size = record::i32_at(bytes, 0).map(i64::from) == Some(len as i64);
                 !begins_frame(bytes) && (has_size || record::has_consistent_lengths(bytes))
             } else {
-                // The range must become the segment's padding, or have room for a record.
+                // A range at the end of a segment can always become padding. Any other range must
+                // be long enough for a filler record.
                 ends_segment || len >= MIN_RECORD as u64
             };
 
@@ -410,8 +416,8 @@ impl MessageStore {
         Ok(is_fillable.then_some(items))
     }
 
-    /// Writes each piece at its position in the corrupted range, and syncs the file. A crash in
-    /// between leaves corruption that is found again.
+    /// Writes each piece at its position in the corrupted range, and syncs the file. If a crash
+    /// interrupts this function, the rest of the range stays corrupted, and is found again later.
     fn overwrite(
         &self,
         plan: &RepairPlan,
@@ -424,7 +430,8 @@ impl MessageStore {
         }
 
         // Write nothing if the plan is outdated: the log was truncated, or the range is intact
-        // again. The latter is possible because a sync can briefly expose old bytes.
+        // again. A range can turn out to be intact because a sync can briefly expose old bytes,
+        // which look like corruption.
         let intact_item = self
             .with_verifier(|verifier, _| verifier.item_end(plan.corrupted.start))
             .map_err(self.read_error())?;
@@ -458,7 +465,8 @@ impl MessageStore {
     }
 }
 
-/// Whether an intact item says nothing about the history of its log.
+/// Whether an intact item is padding or a filler. Such an item cannot show whether two logs have
+/// diverged.
 fn is_padding_or_filler(verifier: &mut LogVerifier<'_>, item: &Range<u64>) -> io::Result<bool> {
     let head = verifier.bytes(item.start..item.start + MIN_RECORD as u64)?;
     if matches!(record::peek(head), PeekResult::Blank { .. }) {

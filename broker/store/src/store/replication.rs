@@ -537,7 +537,8 @@ impl MessageStore {
     /// If the log cannot be read.
     pub fn record_ranges(&self, from: u64, to: u64) -> Result<Vec<(u64, u64)>, StoreError> {
         const BLOCK: usize = 1 << 20;
-        /// Each record begins with its size and a magic code. A blank record needs nothing else.
+        /// The length of the size and the magic code with which each record begins. A blank record
+        /// consists of only these two fields.
         const RECORD_PREFIX_LEN: u64 = END_FILE_MIN_BLANK;
 
         let to = to.min(self.written_offset());

@@ -105,7 +105,9 @@ impl MessageStore {
                 continue;
             }
 
-            // The page cache may hide the corruption from the other readers, and from the repair.
+            // The bytes on disk may be corrupted while the page cache still has an intact copy.
+            // Drop the cached pages of a corrupted span, so that the other readers and the repair
+            // see the corruption too.
             let span = verifier.span_around(position)?;
             if !span.is_intact {
                 self.drop_cached_pages(&span.range);

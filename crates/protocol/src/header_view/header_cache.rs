@@ -36,9 +36,9 @@ pub struct RemotingHeaderCache {
 /// equal for a cache hit.
 #[derive(Debug, Default)]
 struct CachedRemotingHeader {
-    /// The bytes of the cached header. They stay empty until two headers in a row have had the same
-    /// length. Many connections send only one request, so caching the first header would often be
-    /// wasted.
+    /// The bytes of the cached header. The field stays empty until two headers in a row have had
+    /// the same length, which suggests that the client repeats its header. Many connections send
+    /// only one request, so caching the first header would often be wasted work.
     header: Vec<u8>,
     /// A mask for comparing a new header with `header`: 0xFF for each byte that must be equal, and
     /// 0 for each byte that may differ.
@@ -86,8 +86,9 @@ impl RemotingHeaderCache {
         let slot = header.len() % CACHE_CAPACITY;
         let entry = &mut self.entries[slot];
 
-        // Fastest case: the entry holds a send header, and `header` differs from it only in the
-        // opaque, the queue id and the born timestamp. Only these three values need to be read.
+        // Fastest case: the entry holds a send header, and `header` differs from it only in values
+        // that change with each send. Of those values, only the opaque, the queue id and the born
+        // timestamp need to be parsed.
         if let Some(send) = &entry.send_header
             && let Some(queue_id_and_time) = send.match_header(&entry.header, header)
             && let Some(view) = entry.view_with_opaque(header)

@@ -5,17 +5,19 @@ use serde_json::Value;
 
 use super::JsonError;
 
-/// The cost of any value: its slots in the growing lists or maps that hold it.
+/// The base estimate for the memory of every JSON value. It covers the value's slots in the growing
+/// lists or maps that hold it.
 pub(super) const VALUE_BYTES: usize = 128;
 /// The additional cost of an object: the first node of its map.
 pub(super) const OBJECT_BYTES: usize = 768;
-/// The cost of a struct in a growing list.
+/// The estimated memory that one struct takes in a growing list of the decoded body.
 const STRUCT_SLOT_BYTES: usize = 384;
 /// The additional cost of an array: the minimum capacity of its list.
 pub(super) const ARRAY_BYTES: usize = 128;
 
-/// A text is copied into the tree, and from there into the typed body. If an array or object is
-/// converted to text, that copy can have twice the capacity that it needs.
+/// The estimated memory of a text, as a multiple of its length. One copy is in the tree of JSON
+/// values, and another is in the typed body. The second copy counts double: if it is made by
+/// converting an array or object to text, it can have twice the capacity that it needs.
 const TEXT_COPIES: usize = 3;
 /// The additional cost of a byte of text that may become longer during decoding. An invalid UTF-8
 /// byte is replaced by three bytes. A control character is escaped with six bytes if its object is
@@ -43,8 +45,9 @@ pub(super) fn of_text(text: &[u8]) -> usize {
     text.len() * TEXT_COPIES + growing_count * GROWING_BYTE_BYTES
 }
 
-/// The additional cost of `item` in an array. An empty array or a blank string can become a struct
-/// in the typed body. So arrays and blank strings are charged for a struct and for an object.
+/// The additional memory that `item` takes as an element of an array, where it may be decoded into
+/// a struct. Not only an object can become a struct: an empty array or a blank string is read like
+/// an empty object. So arrays and blank strings are charged for a struct and for an object.
 pub(super) fn of_slot(item: &Value) -> usize {
     match item {
         Value::Object(_) => STRUCT_SLOT_BYTES,
@@ -101,8 +104,9 @@ impl MemoryAllowance {
         self.used_bytes = used_bytes;
     }
 
-    /// The memory that may be in use once references are resolved. Call this after the whole text
-    /// has been charged.
+    /// Returns the limit on the document's memory after each reference (`$ref`) has been replaced
+    /// by a copy of its target. The limit depends on the memory used so far, so call this after the
+    /// whole text has been charged.
     pub(super) fn max_bytes_with_references(&self) -> usize {
         let growth_bytes = self.used_bytes.saturating_mul(MAX_REFERENCE_GROWTH);
         let resolved_bytes = self.used_bytes + growth_bytes.min(MAX_REFERENCED_BYTES);

@@ -45,8 +45,8 @@ pub(super) fn read<T: DeserializeOwned>(value: &Value) -> Result<T, Error> {
     }
 
     if missing_values.contains(value) {
-        // The whole document counts as missing. Fail instead of returning defaults, so that a
-        // damaged file is not read as an empty table.
+        // The whole document is a value that stands for "missing", such as a blank string. Fail
+        // instead of returning defaults, so that a damaged file is not read as an empty table.
         return Err(Error::custom("there is no value"));
     }
 

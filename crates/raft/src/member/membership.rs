@@ -1,4 +1,4 @@
-//! Membership changes.
+//! Changes to the membership of the Raft group.
 
 use std::collections::BTreeMap;
 

@@ -107,7 +107,8 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             return false;
         }
 
-        // The size of the table is limited, because a sender can claim any id.
+        // A sender can claim any id, so limit the size of `incarnation_by_peer`. Once the map is
+        // full, only the entries of known senders are updated.
         let is_known_sender = known_incarnation > 0;
         if self.incarnation_by_peer.len() < 4 * MAX_MEMBERS || is_known_sender {
             self.incarnation_by_peer.insert(sender, incarnation);
@@ -257,9 +258,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             RaftPeerMessageType::Vote | RaftPeerMessageType::PreVote
                 if !self.knows_log_start && self.log().last_index() > 0 =>
             {
-                // A member that started with an empty disk does not know where its log starts,
-                // until the leader tells it. If such a member has entries, it must not ask for
-                // votes before it knows that start.
+                // Drop the vote request. This member started with an empty disk, and the leader has
+                // not yet told it where the log starts. Once such a member has entries, it must not
+                // ask for votes until it knows that start.
                 return;
             }
             RaftPeerMessageType::VoteResponse if !raft_message.reject => {

@@ -50,9 +50,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// Does nothing if the member has already recovered, already has a response from the current
     /// leader, or has asked very recently.
     pub(super) fn request_rejoin_if_recovering(&mut self) {
-        // `recovery_target` holds the leader's response. A member with an empty volume also needs
-        // to learn from the leader where the log starts. Until then, the response does not count,
-        // and the member keeps asking.
+        // Keep asking until the current leader has responded, which sets `recovery_target`. A
+        // member with an empty volume also keeps asking until the leader has told it where the log
+        // starts.
         let has_response = self.knows_log_start
             && self
                 .recovery_target
@@ -121,9 +121,10 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             self.send_first_membership(follower_id);
         }
 
-        // Restart the replication, which forgets what the follower has acknowledged. Do that once
-        // for each run of the follower's process (each *incarnation*). Do it again whenever the
-        // follower may have missed the message about the log's start.
+        // Restart the replication to the follower, so that this leader forgets which entries the
+        // follower has acknowledged. A follower repeats its request, so restart only once per run
+        // of its process (its *incarnation*). The exception is a follower that may have missed the
+        // message that tells it where the log starts.
         let is_new_incarnation =
             self.rejoined_incarnation_by_peer.get(&follower_id) != Some(&request.from_incarnation);
         if may_have_missed_log_start || is_new_incarnation {
@@ -387,16 +388,17 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
             return true;
         }
 
-        // This member has lost its votes, so the leader has proposed a new entry to serve as the
-        // target. Check that the entry at the target index is still from that leader's term. If the
-        // entry has been compacted away, check the term of the log's base instead.
+        // This member has lost its votes, so its recovery target is a new entry that the leader
+        // proposed for it. Check that a later leader has not replaced that entry, by comparing the
+        // term. If the entry has been compacted away, compare the term of the log's base instead.
         log.term(target_index.max(log.base().index)) == Some(target_term)
     }
 
-    /// Whether this member follows a leader that was elected unanimously. The member must have
-    /// voted for that leader since the member last started, and must have all of the leader's
-    /// entries from earlier terms. That is enough to recover, because no member had more entries
-    /// than the winner of a unanimous election.
+    /// Whether this member can count as recovered because its leader was elected unanimously. No
+    /// member had more entries than the winner of such an election.
+    ///
+    /// This member must also have voted for that leader since the member last started, and must
+    /// have all of the leader's entries from earlier terms.
     fn follows_unanimous_leader(&self) -> bool {
         let raft = &self.raw_node.raft;
         let log = self.log();

@@ -1,4 +1,4 @@
-//! Leadership transfer.
+//! Transfers the leadership to another member.
 
 use super::{MAX_LAG_ENTRIES, RaftAdminRequestError, RaftMember};
 use crate::entry::{HardStateStore, RaftEntryLog};

@@ -1,4 +1,4 @@
-//! Elections.
+//! Elections: counts votes, and decides when this member campaigns.
 
 use std::collections::BTreeSet;
 
@@ -91,9 +91,9 @@ impl<L: RaftEntryLog, F: HardStateStore> RaftMember<L, F> {
     /// voters have granted their votes. Any other vote is passed to the Raft library at once.
     pub(super) fn count_vote(&mut self, response: RaftPeerMessage) -> Result<(), RaftMemberError> {
         if !self.is_vote_in_current_election(&response) {
-            // Ignore the vote. The Raft library need not see it either: the library would react
-            // only to a newer term, and a granted vote always carries a term that this member has
-            // asked for.
+            // Ignore a vote from another election or from a non-voter. Withholding it from the Raft
+            // library is safe. The library would react only if the vote had a newer term, but a
+            // granted vote always has a term in which this member itself asked for votes.
             return Ok(());
         }
 

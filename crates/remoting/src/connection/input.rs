@@ -112,10 +112,10 @@ impl ConnectionReadBuffer {
 
         // Start to reserve the memory, or continue the reservation from an earlier poll.
         let reservation = self.pending_reservation.get_or_insert_with(|| {
-            // If this connection reads responses that are forwarded to clients, it uses the pool of
-            // its `forwarded_response_budget` instead of `pool`. A frame of more than `LARGE_BYTES`
-            // then also takes a lock, which is held until the frame has been forwarded. That way,
-            // the large frames for a slow client cannot fill the pool.
+            // Choose the pool. A connection that reads responses in order to forward them to
+            // clients has a pool of its own, in `forwarded_response_budget`. It also reads only one
+            // frame of more than `LARGE_BYTES` at a time: such a frame holds a lock until it has
+            // been forwarded. That way, the large frames for a slow client cannot fill the pool.
             let (pool, large_frame_lock) = match self.forwarded_response_budget.clone() {
                 Some(budget) => (
                     budget.pool,

@@ -42,10 +42,12 @@ pub struct ServerConfig {
     /// The event loop that runs the accepted connections. All ports of a process share it. Default:
     /// a separate event loop.
     pub event_loop: EventLoop,
-    /// The memory pool for responses that are forwarded with [`Connection::relay`]. A long response
-    /// is read only once memory for it has been reserved from this pool. The response body then
-    /// holds that reservation. A connection with this pool keeps reading, however much of its own
-    /// output is unsent. Default: none.
+    /// The memory pool for responses that a connection reads in order to forward them to a client
+    /// with [`Connection::relay`]. Default: none.
+    ///
+    /// The connection reads a long response only after reserving memory for it from this pool. The
+    /// response body then holds that reservation. Such a connection also keeps reading however much
+    /// of its own output is unsent, because its peer may be waiting for it to read.
     pub forwarded_response_pool: Option<MemoryPool>,
     /// Whether peers must authenticate in order to count as identified. If true, a peer is
     /// identified once it has presented a certificate, or once [`Connection::set_identified`] is
@@ -125,9 +127,9 @@ pub trait RemotingService: Send + Sync + 'static {
     ) {
     }
 
-    /// On a server that requires no authentication, decides whether a peer counts as identified
-    /// once it has sent a request. If this returns false, the peer's connection can still be closed
-    /// to make room for a new one.
+    /// Whether the connection is protected from being closed to make room for a new one. This is
+    /// asked after the peer has sent a request, and only on a server that requires no
+    /// authentication. If the result is true, the peer counts as identified from then on.
     fn may_keep_slot(&self, _connection: &Connection, _local: &Self::ConnectionState) -> bool {
         true
     }
@@ -138,11 +140,11 @@ pub trait RemotingService: Send + Sync + 'static {
         None
     }
 
-    /// Called at the time that [`Self::timer`] has returned. This method may write responses, as
-    /// [`Self::request`] does. [`Self::batch_end`] is called afterwards.
+    /// Called when the time that [`Self::timer`] returned has come. This method may write
+    /// responses, as [`Self::request`] does. [`Self::batch_end`] is called afterwards.
     ///
-    /// The calls continue even after [`Self::closed`], for as long as a timer is set and the server
-    /// runs.
+    /// This method is called even after [`Self::closed`], so that the service can finish the
+    /// requests that it has postponed. The calls end when no timer is set or the server stops.
     fn on_timer(
         &self,
         _connection: &Arc<Connection>,

@@ -250,11 +250,12 @@ fn open_inner_objects(schema: &mut JSONSchemaProps) {
     }
 }
 
-/// Lets optional fields accept `null`, because templates often write a field without a value.
+/// Lets users write `null` in optional fields, because templates often write a field without a
+/// value.
 ///
-/// This is done by *removing* `nullable`. For a field that is not nullable, the API server drops a
-/// `null` and applies the default. For a nullable field, it would store the `null`, which the scale
-/// subresource rejects where it needs a number.
+/// The API server drops a `null` from a field that is *not* `nullable`, and applies the default. So
+/// this function removes `nullable` from the schema. In a nullable field, the `null` would be
+/// stored, and the scale subresource would reject it where it needs a number.
 ///
 /// Also relaxes the type "int or string" to any value. Quantities have that type, which would
 /// reject `cpu: 0.5`, although a pod accepts it as `500m`.

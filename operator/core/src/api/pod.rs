@@ -51,10 +51,10 @@ pub struct PodOverrides {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 64))]
     pub annotations: BTreeMap<String, String>,
-    /// Whether related pods may share a node. Related pods are the brokers of one group, the name
-    /// servers, or the console pods. With Preferred (the default), they share a node only if there
-    /// are not enough nodes. With Required, they never share a node, and a pod stays pending until
-    /// it can have its own node. A change causes a rolling restart.
+    /// Whether two of these pods may run on the same node. For brokers, this applies within each
+    /// group. With Preferred (the default), they share a node only if there are not enough nodes.
+    /// With Required, they never share a node, and a pod stays pending until it can have its own
+    /// node. A change causes a rolling restart.
     #[serde(default)]
     pub anti_affinity: AntiAffinity,
     /// The affinity of the pods. It replaces the rules that the operator derives from

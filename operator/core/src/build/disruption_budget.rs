@@ -190,9 +190,9 @@ fn exclude_given_up(
         return;
     }
 
-    // Allow `limit` of the remaining pods to be unavailable, but keep a majority of all pods
-    // available. The majority is capped at `size - limit`, so that giving up a pod never makes the
-    // budget stricter.
+    // Allow `limit` of the pods that are not given up to be unavailable. With `needs_majority`,
+    // also keep a majority of all pods available. But never require more than `size - limit` pods,
+    // which is what the budget requires when no pod is given up.
     let majority = if needs_majority { size / 2 + 1 } else { 0 };
     let min_available = (size - missing - limit).max(majority.min(size - limit));
 

@@ -66,15 +66,16 @@ pub(crate) fn build_start_check_pod(
     }
     spec.volumes = Some(volumes);
 
-    // Test a changed placement. Test a changed priority only if the placement and the resources are
-    // unchanged.
+    // If the spec changes the placement, give the test pod the server's placement. If the spec
+    // changes the priority but neither placement nor resources, give the test pod the server's
+    // priority.
     let priority_changed = desired.pod.priority_class_name != last_good.pod.priority_class_name;
     if !has_same_placement(&desired.pod, &last_good.pod) {
         spec.affinity = server_pod.affinity;
         spec.topology_spread_constraints = server_pod.topology_spread_constraints;
     } else if priority_changed && !resources_changed {
-        // The test pod has the small default resources here. That matters, because a test pod with
-        // a higher priority and the server's resources could preempt the servers.
+        // In this branch the test pod keeps its small default resources. With both a higher
+        // priority and the server's resources, it could preempt the servers.
         spec.priority_class_name = server_pod.priority_class_name;
     }
 

@@ -43,8 +43,8 @@ pub(super) fn configure(
             .flat_map(|record| &record.dynamic_keys)
             .filter(|key| !desired_values.contains_key(*key));
 
-        // A broker that is stopping, or is about to restart to turn failover on or off, is treated
-        // like one that does not respond.
+        // Ignore the report of a broker that is stopping, or that is about to restart to turn
+        // failover on or off. Such a broker gets no config update, like one that does not respond.
         let server_report = observed
             .pod(&desired.pod)
             .filter(|pod| !pod.terminating && !changes_mode(cluster, &desired, pod))

@@ -281,9 +281,9 @@ fn rollout_message(change_text: &str, wait_reason: Option<String>) -> String {
     }
 }
 
-/// Whether the group has held an election that keeps it from returning to fixed roles. If `stage`
-/// is `Leaving`, this is the case if a slave has seen an election. In the other stages, it is the
-/// case if the first broker has seen one.
+/// Whether a broker reports an election, which means that the group must not go from `stage`
+/// straight to fixed roles. In the stage `Leaving`, only the slaves are checked, because the first
+/// broker is still the elected master. In the other stages, only the first broker is checked.
 fn has_seen_election(
     observed: &ObservedCluster,
     group: &ObservedBrokerGroup,
@@ -433,9 +433,10 @@ fn precedes_first_election(observed: &ObservedCluster, group: &ObservedBrokerGro
         })
     };
 
-    // If the controller knows of no election, it is enough that the first broker has seen none. The
-    // other brokers are not asked, because the first election may be waiting for a broker that
-    // never comes back. In all other cases, every broker must confirm that it has seen no election.
+    // Decide which brokers must confirm that they have seen no election. If the controller reports
+    // that there was none, the first broker's confirmation is enough. The others are not asked,
+    // because one of them may be down for good, and may be the reason why the first election never
+    // happened. Otherwise every broker must confirm.
     let controller_knows_no_election = observed.controller().is_some_and(|(_, rows)| {
         rows.iter()
             .all(|row| row.broker_name != group.name || row.state.is_none())

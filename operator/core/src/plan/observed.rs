@@ -51,8 +51,9 @@ pub struct ObservedCluster {
     pub broker_ips: BTreeMap<String, String>,
     /// The existing volume claims by pod name, including those of pods that should no longer exist.
     pub claims: BTreeMap<String, ObservedClaim>,
-    /// Why the TLS Secret that the spec names cannot be used. This is only relevant while no server
-    /// uses that Secret yet.
+    /// Why the TLS Secret that the spec names cannot be used. While this is set, the servers keep
+    /// the TLS settings that were last applied. It matters only for a Secret that no server uses
+    /// yet.
     pub unusable_tls_secret: Option<String>,
     /// The configuration files in each ConfigMap.
     pub config_files: BTreeMap<String, BTreeMap<String, String>>,
@@ -224,8 +225,8 @@ impl ObservedCluster {
         pod.zip(claim.volume.as_deref())
     }
 
-    /// Whether a broker has started on this pod's volume. Starts before the volume was last
-    /// released do not count. A volume is released when its broker group is removed.
+    /// Whether a broker has started on this pod's volume. If the volume is left from a broker group
+    /// that was removed, only starts after that removal count.
     pub(super) fn has_used_volume(&self, pod: &str) -> bool {
         self.claims.get(pod).is_some_and(|claim| {
             ClaimRecord::exists(&claim.metadata)

@@ -15,11 +15,11 @@ use crate::api::ClusterMode;
 use crate::build::disruption_budget::budget_of;
 use crate::validate::ValidatedClusterSpec;
 
-/// Limits how many broker groups may have a broker down during parallel restarts. The limit is the
-/// number of groups divided by this value, but at least 1.
+/// At most one in this many broker groups may have a broker down during parallel restarts. A
+/// smaller cluster may still restart one broker at a time.
 const GROUPS_PER_BROKER_RESTART: usize = 2;
-/// Limits how many broker groups may have their master down during parallel restarts. The limit is
-/// the number of groups divided by this value, but at least 1.
+/// At most one in this many broker groups may have its master down during parallel restarts. A
+/// smaller cluster may still restart one master at a time.
 const GROUPS_PER_MASTER_RESTART: usize = 4;
 
 /// Returns how many groups may have a broker down at the same time during a planned restart.

@@ -143,8 +143,9 @@ fn choose_pool(
         .largest_replaced_size()
         .filter(|size| size_bytes(size) > size_bytes(&desired_size));
     if let Some(size) = larger_old_size {
-        // The move is refused below, but a group without a fallback pool gets the wanted pool
-        // regardless. So raise the size in the wanted pool to the old size.
+        // The spec asks for smaller volumes, so the move is refused below. A refused group normally
+        // stays in `fallback_pool`. If there is none, the group gets `wanted_pool` despite the
+        // refusal, so raise that pool's volume size to the old size.
         Arc::make_mut(&mut wanted_pool).size = Some(size.clone());
     }
 
@@ -168,8 +169,9 @@ fn choose_pool(
         return fallback_pool.map_or(wanted_pool, |pool| Arc::new(pool.into_owned()));
     }
 
-    // The move is allowed, but it must wait while another group is moving, or while this group does
-    // not elect its master. Only a group with a fallback pool can wait.
+    // The move is allowed, but it must wait while another group is moving, or until this group
+    // elects its master. The group stays in `fallback_pool` meanwhile. Without a fallback pool, the
+    // group has nowhere to stay, so it gets the wanted pool at once.
     let can_move_now = is_this_groups_turn && has_running_elections(cluster, observed, group);
     let must_wait = volumes.has_to_move() && !can_move_now;
     if must_wait && let Some(fallback_pool) = fallback_pool {
@@ -377,9 +379,9 @@ pub(super) fn remedy_for_handover(cluster: &ValidatedClusterSpec) -> Option<&'st
     }
 }
 
-/// Whether the group is configured to elect its master. If so, it stays configured that way
-/// throughout a move to another storage class, because the move leaves pods outdated, and the
-/// operator does not turn failover off while pods are outdated.
+/// Whether the group is configured to elect its master. This configuration cannot be lost in the
+/// middle of a move to another storage class: some pods are outdated until the move ends, and the
+/// operator does not turn failover off while any pod is outdated.
 fn is_configured_to_elect(
     cluster: &ValidatedClusterSpec,
     observed: &ObservedCluster,
@@ -411,8 +413,11 @@ fn has_running_elections(
         && pods().all(|pod| elects(pod) || pod.server.is_none())
 }
 
-/// Whether the next restart of this pod should replace its volume. No volume is replaced during a
-/// rollback, because the new volume would be created on a node that the pool does not ask for.
+/// Whether the next restart of this pod should replace its volume.
+///
+/// No volume is replaced during a rollback. The pod is then scheduled with older settings, so its
+/// new volume could be created on a node that the pool does not ask for. A restart that the user
+/// forces also keeps the volume.
 pub(super) fn should_replace_volume(cluster: &ValidatedClusterSpec, pod: &ObservedPod) -> bool {
     cluster.broker.replaced_volumes.contains(&pod.name)
         && !cluster.rollout.is_rolled_back

@@ -299,8 +299,8 @@ impl BrokerGroupResizer<'_> {
         let is_growing = self.current_size < self.desired_size;
         let is_shrinking = self.current_size > self.desired_size;
 
-        // When the group shrinks, its last pod is removed next. Skip that pod, so that it is not
-        // added as a member again.
+        // When the group shrinks, its last pod is the next to be removed, and may already have left
+        // the Raft group. Skip that pod, or the loop below would add it as a member again.
         let staying_count = if is_shrinking {
             self.current_size - 1
         } else {

@@ -335,8 +335,9 @@ pub(super) fn apply(
         let is_group_new = close_reason == Some(&BrokerGroupCloseReason::New);
         let is_released = is_group_removed || is_group_new;
 
-        // A `ClaimRecord` serves to resume a group. So the claims get a record only if the group
-        // has been ready at some time, and they are not released.
+        // A recreated cluster uses the `ClaimRecord` to resume a group on its old volumes. So write
+        // no record if there is nothing to resume: if the group has never been ready, or if its
+        // claims are released (they hold no messages that must be kept).
         let claim_record = match group {
             Some(group) if !is_released && has_ever_been_ready(observed, &name, group) => {
                 desired_claim_record(cluster, &objects.records, &name, group, last_good)

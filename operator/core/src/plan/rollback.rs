@@ -250,9 +250,10 @@ impl RevertibleSettings {
             return Some("the storage class");
         }
 
-        // A volume or environment variable that was removed may have held a revoked credential,
-        // which a rollback must not bring back. `emptyDir` volumes and variables with literal
-        // values are exempt.
+        // Refuse the rollback if the failed change has removed or altered a volume or an
+        // environment variable. The old one may have held a revoked credential, which a rollback
+        // must not bring back. This does not apply to `emptyDir` volumes, or to variables with
+        // literal values.
         let mut old_volumes = self
             .pod
             .volumes
@@ -836,9 +837,9 @@ impl ComponentRolloutRecord {
             return None;
         }
 
-        // A rollback cannot help if the current settings are the last good settings. If the pod
-        // crashes, these settings are no longer good. Forget them, so that no later change is
-        // rolled back to them.
+        // A rollback cannot help if the pod already has the last good settings. If it crashes with
+        // them, they are no longer known to work. Forget them, so that no later change is rolled
+        // back to settings that crash.
         if good.is_same_as(&current) {
             if failure.pod.is_some_and(crashes) {
                 self.last_good = None;
@@ -884,9 +885,9 @@ impl ComponentRolloutRecord {
             });
         }
 
-        // The rollback records whether the cause of the failure is outside the server, because the
-        // spec is tried again once such a cause is gone. A pull failure counts as external if the
-        // pull secrets have changed, because the new Secret may not exist yet.
+        // Record whether the cause of the failure is outside the server, because the spec is tried
+        // again once such a cause is gone. A failed image pull counts as such a cause if the spec
+        // has changed the pull secrets, because the new Secret may not exist yet.
         let may_lack_pull_secret = failure.is_pull_failure()
             && good.pod.image_pull_secrets != current.pod.image_pull_secrets;
         self.suspect = None;
@@ -1075,7 +1076,8 @@ impl<'a> ComponentState<'a> {
         }
 
         // A pod is pending if it has not been created yet, or if it has the current settings but no
-        // IP address yet. Pods that are terminating or marked as ignored do not count.
+        // IP address yet. A pod that is terminating or marked as ignored is never considered
+        // pending.
         let is_missing = self.observed.pod(name).is_none();
         let waits_for_ip =
             pod.is_some_and(|pod| pod.ip.is_none() && !pod.terminating && !pod.ignored);

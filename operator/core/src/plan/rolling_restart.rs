@@ -173,10 +173,12 @@ fn restart_order(
         .map(|group| ObservedBrokerGroup::observe(cluster, observed, *group))
         .collect();
 
-    // A *surplus* broker is one that is about to be removed from its group. It is left out of the
-    // rolling restart, unless it advertises a stale address, which only a restart corrects. If it
-    // stayed unhealthy, it could block its own removal: while failover is being turned off, the
-    // group does not shrink, and turning failover off needs all brokers of the group to be healthy.
+    // Leave out the *surplus* brokers, which are about to be removed from their groups.
+    //
+    // The exception is a surplus broker that advertises a stale address, because it stays unhealthy
+    // until it restarts. Without a restart, it could cause a deadlock. Its group does not shrink
+    // until failover has been turned off, and turning failover off waits until all brokers of the
+    // group are healthy.
     let has_stale_address = |desired: &DesiredPod| {
         observed
             .pod(&desired.pod)
@@ -339,9 +341,9 @@ fn next_repair<'a>(pods: &'a [ClassifiedPod<'_>]) -> Option<&'a PodRestart> {
         return None;
     }
 
-    // A group with elections must keep its restart order, so that the master restarts last even if
-    // it is not ready. So if a working broker before the candidate is due to restart, that broker
-    // goes first.
+    // In a group that elects its master, an unready candidate may not skip ahead, because the
+    // master must restart last. So if a working broker precedes the candidate in the restart order
+    // and is due to restart, restart that broker instead.
     if is_bound_to_restart_order(candidate)
         && let Some(restart) = preceding_restart_in_group(pods, candidate)
     {
@@ -407,7 +409,8 @@ fn next_brokers(
     let mut canaries = RestartCanaryStatus::default();
     for broker in pods.iter().filter(|entry| entry.is_broker()) {
         // Each group has at most one candidate: its first broker whose restart is due. The pods are
-        // sorted by group, so only the last candidate can belong to this group.
+        // sorted by group. So if this broker's group already has a candidate, it is the last entry
+        // of the list.
         let group = broker.desired.group;
         let group_has_candidate = candidates.last().is_some_and(|last| last.group == group);
         if !group_has_candidate && let Some(restart) = broker.regular_restart() {

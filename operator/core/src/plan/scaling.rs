@@ -393,8 +393,8 @@ fn closed_groups(
 }
 
 /// Whether a group that restarts on its retained volumes must get the topics of the other groups
-/// before it opens. That is the case if the group was closed when it last ran, even if it was
-/// closed for its removal.
+/// before it accepts messages. It must if it was closed when it last ran. The reason for closing
+/// does not matter: both a joining group and a leaving group may lack topics.
 fn must_rejoin(cluster: &ValidatedClusterSpec, observed: &ObservedCluster, group: i32) -> bool {
     if let Some(was_closed) = was_closed(cluster, observed, group) {
         return was_closed;
@@ -417,9 +417,9 @@ fn has_no_own_messages(
         return retention::has_never_started(cluster, observed, group);
     }
 
-    // During a migration, a group that has caught up with its old master may hold the only copy of
-    // some messages. So require that the group still follows that master, and has never had a ready
-    // pod.
+    // During a migration, a group counts as never started only if it still follows its old master
+    // and has never had a ready pod. Any other group may have caught up with the old master, and
+    // may now hold the only copy of some messages.
     let record = observed.group_record(&cluster.name, group);
     cluster.broker.follows_source(group) && record.is_some_and(|record| record.awaits_first_start)
 }
@@ -831,9 +831,10 @@ impl ScalingPlanner<'_> {
             Err(_) if self.check(GatedStep::GiveUpGroup(group)).is_ok() => {
                 self.release_and_drop(group, is_closed_as_leaving, &mut progress);
             }
-            // For a group that has ever been open, the risk would be `UnreadMessages`. So this
-            // group was never open, and something else blocks its removal. Wait instead of starting
-            // a drain: a drain can reopen the group, which lacks the topics of the other groups.
+            // `DiscardGroup` rejects a group that has ever been open with the risk
+            // `UnreadMessages`. Any other risk means that the group was never open, and that
+            // something else blocks its removal. Wait instead of starting a drain: a drain could
+            // end with the group being opened, although it lacks the topics of the other groups.
             Err(blocker) if blocker.risk != StepRisk::UnreadMessages => {
                 progress.waiting = Some(blocker.why);
                 progress.remedy = blocker.remedy;
@@ -872,7 +873,9 @@ impl ScalingPlanner<'_> {
         let move_blocker = self.move_blocker(group, is_closed, &copies);
 
         // A blocker that has a remedy stays until the user applies that remedy, so refuse the
-        // removal instead of waiting. A `move_blocker` without a remedy is ignored.
+        // removal instead of waiting. Only `close_blocker` can be temporary, and it is handled
+        // below. The check for `move_blocker` waits only if the group's master has not responded,
+        // and this function has already returned in that case.
         let mut blockers = close_blocker.iter().chain(&move_blocker);
         if let Some(refusal) = blockers.find(|blocker| blocker.remedy.is_some()) {
             return self.refuse_removal(group, refusal, progress);
@@ -885,7 +888,7 @@ impl ScalingPlanner<'_> {
             self.close_as_leaving(group, progress);
             self.drain(group, has_handed_over, progress);
         } else if let Some(blocker) = close_blocker {
-            // The metadata can already be copied, but the group has to stay open.
+            // `close_blocker` keeps the group open for now. Its metadata can be copied meanwhile.
             progress.waiting = Some(blocker.why);
             self.scaling.copies.extend(copies);
         } else {
@@ -1113,8 +1116,9 @@ fn metadata_to_migrate(
         return copies;
     }
 
-    // All topics are in place, so copy their readers now, because the leaving group may be the only
-    // broker group that knows these readers.
+    // The staying groups have all topics, so copy the topics' readers (the consumer groups with
+    // offsets in them) now. The leaving group may be the only broker group that knows these
+    // readers.
     let from = from.to_owned();
     let ignored_groups = &cluster.broker.scale_in.ignored_consumer_groups;
     staying

@@ -110,12 +110,11 @@ impl ValidatedTlsSpec {
         let some_lack_tls = running_settings.len() < pods.len();
         let some_lack_desired_certificate = some_lack_tls || !old_secrets.is_empty();
 
-        // A certificate can be changed in two ways. The simple way installs the desired certificate
-        // with peer verification turned off, and a later step turns verification on.
+        // A certificate can be changed in two ways. Try the simple way first: install the desired
+        // certificate with peer verification turned off, and turn verification on in a later step.
         //
-        // `gate` guards two protections: verifying peers, and enforcing TLS. It forbids the simple
-        // way if the servers have one of these protections now, the spec still asks for it, and the
-        // simple way would interrupt it.
+        // `gate` forbids this if it would interrupt a protection that the servers have now and that
+        // the spec still asks for. The protections are peer verification and enforced TLS.
         let unverified_desired = desired.without_verification();
         if some_lack_desired_certificate
             && gate
@@ -183,9 +182,9 @@ pub fn effective_security(
         is_authentication_enforced.then_some(SecurityEnforcementMode::Permissive);
 
     // The brokers sign their own requests with an internal password, whose versions are called
-    // *generations*. With authentication on, the brokers move towards the generation in the spec.
-    // While authentication is being turned off, the brokers move towards a generation that one
-    // broker already signs with.
+    // *generations*. With authentication on, the brokers rotate to the generation in the spec.
+    // While authentication is being turned off, they all settle on a generation that one of them
+    // already signs with.
     let running_rotation = pods.iter().find_map(|pod| pod.password_rotation);
     let password_rotation = if desired.authentication.is_some() {
         PasswordRotation::step_towards(desired.password_rotation.signs_with, &pods)

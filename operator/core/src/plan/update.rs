@@ -89,10 +89,12 @@ pub(super) fn build_effective(
             continue;
         }
 
-        // If a spec change restarts the pods anyway, apply the update together with that change.
+        // If a spec change restarts the pods anyway, apply the operator update together with that
+        // change.
         //
         // Not every spec change restarts pods: adding slaves, for example, leaves the built
-        // settings as they were. `pending_update` is their fingerprint from an earlier plan.
+        // settings as they were. To detect that, compare the fingerprint of these settings with the
+        // one that an earlier plan has stored in `pending_update`.
         let built_fingerprint = Some(fingerprint(cluster, built_settings));
         let has_spec_changed = !built_settings.has_same_spec(kept_settings);
         let have_built_settings_changed = kept_record.pending_update != built_fingerprint;

@@ -103,13 +103,14 @@ impl Waits {
         self.0.contains_key(&reason)
     }
 
-    /// The first reason, with its sentence.
+    /// Returns the reason that the status shows, which is the first in the order of `WaitReason`,
+    /// together with its message.
     pub fn first(&self) -> Option<(WaitReason, &str)> {
         let (reason, message) = self.0.first_key_value()?;
         Some((*reason, message))
     }
 
-    /// The message of the first reason.
+    /// Returns the message of the reason that the status shows; see [`Self::first`].
     pub fn message(&self) -> Option<&str> {
         self.first().map(|(_, message)| message)
     }

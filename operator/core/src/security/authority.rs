@@ -130,8 +130,9 @@ pub fn adopt(authority: &SecretData, servers: &SecretData, now: i64) -> Option<S
         return None;
     }
 
-    // The servers still trust the old CA. Record the old CA as the signing CA, although its private
-    // key is lost. Record the new CA, which is now in the Secret, as the next CA.
+    // The servers still trust the old CA, whose private key is lost. Record it as the signing CA
+    // anyway, and record the CA that is now in the Secret as the next CA. A normal renewal then
+    // moves the servers to the new CA.
     let lost_ca = [
         (CERTIFICATE, trusted),
         (PRIVATE_KEY, ""),

@@ -227,9 +227,9 @@ impl ReadinessInput<'_> {
 
     /// Whether a planned restart explains the unhealthy pods.
     ///
-    /// A restart explains them only if the number of pods that are down is at most the number that
-    /// the operator restarts at once. A pod that is running but not ready does not count as down,
-    /// because it may briefly lack a master or a name server during a restart.
+    /// It does not if more pods are down than the operator restarts at once. A pod that is running
+    /// but not ready does not count as down, because it may briefly lack a master or a name server
+    /// during a restart.
     fn is_planned(&self) -> bool {
         let pods = || {
             self.unhealthy_pods

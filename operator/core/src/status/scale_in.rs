@@ -150,7 +150,8 @@ fn backlog_reasons(backlog: &ScaleInBlockingBacklog) -> Vec<String> {
     let unread = &backlog.0;
     let mut reasons = Vec::new();
 
-    // The first two kinds of reason need action by the user, so they are listed first.
+    // List first the reasons that need action by the user: consumer groups that are offline, and
+    // topics that no consumer group reads.
     for group in unread.groups.iter().filter(|group| !group.online) {
         reasons.push(format!(
             "consumer group {} is offline and has messages to read",

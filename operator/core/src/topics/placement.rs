@@ -79,9 +79,9 @@ fn place_topic(
         return;
     }
 
-    // A new or rebalanced topic is meant for all groups, but is placed on them only when all groups
-    // answer the operator. A new topic also waits until `brokers` reflects the cluster's current
-    // spec, because the topic cannot be extended to further groups later.
+    // A new or rebalanced topic should be on all broker groups. It is not placed on them until
+    // every group answers the operator. A new topic also waits until `brokers` reflects the
+    // cluster's current spec, because the topic cannot be extended to further groups later.
     let is_new = !has_mapped_keys && recorded_placement.is_none();
     let is_meant_for_all_groups = is_rebalanced || is_new;
     let all_answer = brokers.iter().all(|broker| broker.table.is_ok());
@@ -103,8 +103,8 @@ fn place_topic(
             placement.insert(broker.name.clone());
         }
 
-        // Mark the topic as placed on this group or as excluded from it. A topic that is meant for
-        // all groups is never excluded: it may only be waiting to be placed.
+        // Mark the topic as placed on this group, or as excluded from it. A topic that should be on
+        // all groups but is not placed yet gets neither mark, because it will be placed later.
         if placement.contains(&broker.name) {
             broker.placed_topics.insert(name.to_owned());
         } else if !is_meant_for_all_groups {

@@ -426,8 +426,9 @@ fn has_forbidden_compaction(topic: &TopicPatch, tenant: &TenantSpec) -> bool {
     topic.cleanup_policy == Some(COMPACTION) && !tenant.allow_compaction
 }
 
-/// Removes the settings that a tenant's topic may not have. Returns one explanatory sentence for
-/// each removed setting. A topic that is already compacted stays so.
+/// Removes compaction from a topic if its tenant may not use compaction, and returns a sentence
+/// that explains the removal. The topic is then not created on brokers that lack it. Brokers that
+/// already have the topic keep its cleanup policy, even if that is compaction.
 fn confine_topic(topic: &mut TopicPatch, tenant: &TenantSpec) -> Vec<String> {
     if !has_forbidden_compaction(topic, tenant) {
         return Vec::new();
@@ -573,8 +574,9 @@ pub fn check_new_users(
         }
     }
 
-    // During a password renewal, the user's previous account has no password in its patch, so the
-    // loop above has skipped that account. If the user is refused, give that account a problem too.
+    // During a password renewal, a user also has an entry for its previous account. That entry has
+    // no password, so the loop above has skipped it. If the user is refused, set `problem` in that
+    // entry too.
     for account in desired_accounts
         .iter_mut()
         .filter(|account| account.has_new_claim)
@@ -602,7 +604,8 @@ fn check_account(
     }
 
     // An existing account is the tenant's own if it has `password` on every broker group that has
-    // it. An account that does not exist is free, unless the same user has an earlier account.
+    // the account. An account that does not exist is free only if the user has no earlier account
+    // (`billing` for `billing@2`), because that user may be somebody else's.
     let rows = Vec::from_iter(brokers.iter().filter_map(|b| b.entry(account)?.as_user()));
     let is_free_or_own = if rows.is_empty() {
         !accounts::predecessors(account).any(|earlier| may_exist(brokers, &earlier))

@@ -48,8 +48,8 @@ pub(super) fn check(
         for broker in &listener.brokers {
             let pod = &broker.pod;
 
-            // A name is valid if building a pod name from its group number and ordinal gives the
-            // same name.
+            // To check that `pod` names a broker pod, parse its group number and ordinal, build the
+            // pod name from them, and compare the two names.
             let is_broker_pod = names::group_of(pod)
                 .zip(names::ordinal_of(pod))
                 .is_some_and(|(group, ordinal)| names::broker_pod(cluster, group, ordinal) == *pod);

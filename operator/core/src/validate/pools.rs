@@ -94,9 +94,9 @@ fn scaled_group_count(cluster: &RocketCluster, problems: &mut SpecFieldErrors) -
     let broker = &cluster.spec.broker;
     let mode = cluster.spec.mode;
 
-    // If there are pools, `spec.broker.groups` applies to the one pool that does not set its own
-    // `groups`. So if `spec.broker.groups` is set, exactly one pool must omit `groups`. If it is
-    // unset, every pool must set `groups`.
+    // With pools, `spec.broker.groups` is the group count of the pool that has no `groups` field.
+    // So if `spec.broker.groups` is set, exactly one pool must omit `groups`. If it is unset, every
+    // pool must set `groups`.
     let pools_without_count = broker.pools.iter().filter(|pool| pool.groups.is_none());
     if !broker.pools.is_empty()
         && pools_without_count.count() != usize::from(broker.groups.is_some())

@@ -39,8 +39,9 @@ pub(super) async fn read(
             continue;
         };
 
-        // The operator manages only custom policies, and deletes default policies. So for a default
-        // policy, record only that it exists.
+        // An ACL can have a custom and a default policy. The operator keeps its permissions in the
+        // custom policy, and deletes a default policy as a whole. So it needs to know only whether
+        // a default policy exists, not its entries.
         for policy in acl.policies {
             if policy.policy_type.as_deref() == Some("Default") {
                 user.has_default_policy |= !policy.entries.is_empty();
@@ -141,12 +142,14 @@ async fn write_permissions(
     // Revoke the obsolete entries.
     for old_entry in old_entries {
         let is_kept = if is_grant_refused {
-            // The broker still has the old entries. Keep those that are still desired. Also keep
-            // every "Deny" entry, because its replacement may be among the refused entries.
+            // The broker has refused to grant the new entries, so it still has the old ones. Keep
+            // those that are still desired. Also keep every "Deny" entry: if its replacement was
+            // refused, revoking it could give the user more access than intended.
             new_entries.contains(old_entry) || old_entry.decision == "Deny"
         } else {
-            // The new entries have replaced the old entries of the same resources. Revoking such a
-            // resource would delete its new entry, so leave it alone.
+            // Granting a new entry has already overwritten the old entry for the same resource. A
+            // revoke request names only the resource, so it would now delete the new entry. Do not
+            // revoke such a resource.
             new_entries
                 .iter()
                 .any(|new_entry| new_entry.resource == old_entry.resource)

@@ -109,9 +109,9 @@ impl SecretReconciler<'_> {
             return Ok(Some(current_secret));
         }
 
-        // If the CA's Secret was deleted or replaced, it now holds a CA that the servers do not
-        // trust. `adopt` then returns new content for the CA's Secret, which starts a renewal that
-        // moves the servers to this CA.
+        // If the CA's Secret was deleted or replaced, it now holds a new CA that the servers do not
+        // trust yet. `adopt` detects this and starts a CA renewal, which moves the servers to the
+        // new CA step by step. It returns the content to store in the CA's Secret.
         if let Some(renewing_ca) = authority::adopt(&ca, &current_secret, now_seconds) {
             self.write_if_ours(&ca_secret_name, &renewing_ca).await?;
             self.publish_renewal_event(CaRenewalStep::TrustNew).await;
@@ -189,9 +189,9 @@ impl SecretReconciler<'_> {
         let (step, due_at) = CaRenewalStep::next(&ca, ca_expires_at, renewal_spec);
         let wait_seconds = u64::try_from(due_at - now_seconds).unwrap_or(0);
 
-        // Leave a step that is more than `MAX_AGE` away to a later call. This function runs
-        // whenever the operator reads a new snapshot of the cluster's objects, which happens at
-        // least every `MAX_AGE`.
+        // If the step is due more than `MAX_AGE` from now, a later call will be in time for it. The
+        // cluster's cached snapshot expires after `MAX_AGE`, and this function runs whenever a new
+        // snapshot is read.
         if wait_seconds > MAX_AGE.as_secs() {
             return Ok(());
         }

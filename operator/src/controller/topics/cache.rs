@@ -39,9 +39,9 @@ struct MetadataSet {
     /// reconcile pass.
     changed_names: BTreeSet<String>,
     checkpoint: Option<MetadataCheckpoint>,
-    /// Whether the next reconcile pass must examine all objects, not only the changed ones. That
-    /// pass then ignores the stored [`MetadataCheckpoint`], even one that a running pass stores
-    /// after this flag was set.
+    /// Whether the next reconcile pass must examine all objects, not only the changed ones. Just
+    /// removing the [`MetadataCheckpoint`] would not be enough, because a pass that is already
+    /// running could store a new checkpoint afterwards.
     needs_full_pass: bool,
 }
 
@@ -348,15 +348,15 @@ impl MetadataCacheWriter {
             index.update_object(object, None);
         }
 
-        // Record that this watch has delivered a listing. Until its first listing, a watch has the
-        // value `false` in `has_listed_by_watch`.
+        // Mark this watch as having listed its objects. If the previous value was `false`, this
+        // listing is the watch's first.
         let watch = (self.kind, self.namespace.clone());
         let had_listed_before = index.has_listed_by_watch.insert(watch, true);
         let is_first_listing = had_listed_before == Some(false);
         if is_first_listing {
-            // Until now, reconciles have skipped the listed objects whose cluster is in another
-            // namespace, because this listing was not complete. Make the next reconcile examine
-            // them.
+            // Reconciles ignore the objects in a tenant's namespace until its watch has finished
+            // the first listing. Mark the listed objects as changed, so that the next reconcile
+            // examines them.
             mark_changed(index, &listed);
         }
 

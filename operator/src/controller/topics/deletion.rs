@@ -48,8 +48,9 @@ pub(super) async fn confirmed<K: KubeMetadataResource>(
         .map(|object| (&object.uid, object.generation))
         .collect();
 
-    // Returns the names that the unseen objects declare. An object whose name or cluster reference
-    // is unreadable could declare any name. The result is then `Unknown`, which allows no deletion.
+    // `unseen_names` returns the names declared by objects that are new or have changed since the
+    // plan was made. If the name or the cluster reference of an object is unreadable, that object
+    // could declare any name. The result is then `Unknown`, which allows no deletion.
     let unseen_names = |listed: ListedMetadataResources| {
         if listed.has_unidentified_objects {
             return UnseenNames::Unknown;
@@ -112,8 +113,8 @@ async fn list_tenant_resources<K: KubeMetadataResource>(
     }
 }
 
-/// The RocketMQ names that a namespace's *unseen* objects declare. An object is unseen if the plan
-/// was made without the object's current version.
+/// The RocketMQ names that are declared by a namespace's *unseen* objects. An object is unseen if
+/// the planner did not see its current version, because the object is new or has changed.
 enum UnseenNames {
     Known(BTreeSet<String>),
     /// The names are unknown. Either the namespace was not listed, or it has an unidentified

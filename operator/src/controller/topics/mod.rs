@@ -105,7 +105,8 @@ pub async fn run(
     let mut inboxes = Vec::new();
     for scope in scopes(namespaces) {
         let (sender, inbox) = mpsc::channel(INBOX_CAPACITY);
-        // If one controller watches all namespaces, nothing is ever forwarded to it.
+        // Register the inbox under its namespace. A controller for all namespaces needs no entry:
+        // it is the only controller, so nothing is forwarded to it.
         if let Some(namespace) = scope {
             inbox_senders.insert(namespace.to_owned(), sender);
         }
@@ -248,8 +249,9 @@ fn watch<K: KubeMetadataResource>(
 /// Watches the ConfigMaps that hold the clusters' metadata records. When a record is deleted,
 /// requests a full pass for its cluster and yields that cluster.
 ///
-/// Only a full pass, which examines all objects, recreates the record. That pass rebuilds the
-/// record from the topics on the brokers, so it must run before a broker loses those topics.
+/// Only a full pass, which examines all objects, recreates the record. It should run at once,
+/// because it rebuilds the record from the topics on the brokers, and a broker could lose those
+/// topics in the meantime.
 fn watch_records(
     context: &Arc<ReconcileContext>,
     namespace: Option<&str>,
@@ -423,8 +425,9 @@ async fn reconcile_metadata(
 
 /// Reports `blocker` in the status of each of `objects`.
 ///
-/// If the user has stopped the cluster, for example by pausing it, this function skips the objects
-/// that are `Ready` or `Stalled` for their current spec.
+/// If the user has stopped the cluster, for example by pausing it, only objects with unfinished
+/// work report the blocker. An object that is already `Ready` or `Stalled` for its current spec
+/// waits for nothing from the brokers, so it keeps its status.
 ///
 /// Returns the RocketMQ names of the tenants' objects whose status could not be written.
 async fn report_blocked<K: KubeMetadataResource>(
@@ -603,9 +606,10 @@ async fn write_statuses<K: KubeMetadataResource>(
             writes.push(write_status::<K>(context, key, object, status));
         }
 
-        // Let all writes finish, even if one fails. Each write first puts its new status into the
-        // cache, and restores the old status if the API request fails. A cancelled write would
-        // leave a status in the cache that may never have been written.
+        // Wait for all writes, even if one fails, instead of cancelling the others. Each write puts
+        // its new status into the cache before the API request, and undoes that if the request
+        // fails. A cancelled write could not undo it, so the cache might keep a status that was
+        // never written.
         for ((object, _), result) in chunk.iter().zip(future::join_all(writes).await) {
             match result {
                 Err(error) if object.is_tenant => {

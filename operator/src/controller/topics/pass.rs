@@ -34,9 +34,11 @@ use crate::controller::status::now;
 use crate::controller::{REQUEUE_INTERVAL, RESYNC_INTERVAL, STALLED_REQUEUE_INTERVAL};
 use crate::error::Error;
 
-/// Maximum time between two full passes. Periodic full passes are needed because some events do not
-/// change the version of any broker table. One example is the expiry of the messages in a queue
-/// that is waiting to be removed.
+/// Maximum time between two full passes, which examine all objects.
+///
+/// A full pass normally follows when the version of a broker's table changes, but some events
+/// change no version. For example, a queue that is waiting to be removed can become empty because
+/// its messages expire.
 pub(super) const FULL_PASS_INTERVAL: Duration = Duration::from_secs(600);
 /// The number of simultaneously changed objects that counts as a *burst*. During a burst, more
 /// changes will probably follow.
@@ -46,7 +48,8 @@ const BURST_SIZE: usize = 10;
 const BURST_PASS_TIME: Duration = Duration::from_secs(1);
 
 /// The facts about the cluster that affect the status of every topic, consumer group and user
-/// object. The brokers' tables also affect that status, but are not included here.
+/// object. If the view changes between two passes, all objects are examined again. Changes in the
+/// brokers' tables are detected separately, from the tables' versions.
 #[derive(PartialEq)]
 struct ClusterView {
     uid: Option<String>,
@@ -164,8 +167,9 @@ impl<'a> MetadataPass<'a> {
         // Discard the checkpoint, and so run a full pass, if the cluster has changed, if the last
         // full pass is too long ago, or if any user has changed.
         //
-        // Users need a full pass because their accounts in the brokers have other names, and so
-        // cannot be looked up by the user's name. Brokers send all accounts at once anyway.
+        // A changed user cannot be looked up in the brokers by its name, because each password
+        // renewal gives its account a new name, such as `billing@2`. Brokers send all accounts in
+        // one response anyway.
         let has_changed_users =
             K::KIND == MetadataResourceKind::User && !names_to_examine.is_empty();
         let mut last_checkpoint = stored_checkpoint.filter(|checkpoint| {
@@ -226,8 +230,9 @@ impl<'a> MetadataPass<'a> {
                 due: next_due,
                 ..last
             },
-            // This pass came early, because objects have changed. The due time must not get later,
-            // or frequent changes could postpone the check of the brokers' tables forever.
+            // Changed objects have triggered this pass before the checkpoint was due. Do not delay
+            // the due time, or frequent changes could postpone the check of the brokers' tables
+            // forever.
             Some(last) => MetadataCheckpoint {
                 pending,
                 due: next_due.min(last.due),
@@ -336,8 +341,8 @@ impl<'a> MetadataPass<'a> {
             None => MetadataRecord::read(context, cluster).await?,
         };
 
-        // Phase 1: decide which objects take part. First withdraw the claims that no grant covers
-        // any more.
+        // Phase 1: decide which objects take part. First release the names that a tenant has
+        // claimed but is no longer allowed to use under the cluster's grants.
         let all_recorded = record.names_mut(kind);
         self.tenants.withdraw(
             kind,
@@ -376,7 +381,8 @@ impl<'a> MetadataPass<'a> {
             &mut recorded_in_scope,
         );
 
-        // Phase 3: plan the changes, and store the new notes of the plan in the record.
+        // Phase 3: plan the changes. Also note in the record which names must be deleted from the
+        // brokers once their objects are gone.
         let plan = topics::plan(
             kind,
             &declared,
@@ -386,8 +392,9 @@ impl<'a> MetadataPass<'a> {
         recorded_in_scope.noted_names = plan.noted_names;
         record.names_mut(kind).extend(recorded_in_scope);
 
-        // The placements must last as long as the stored messages, so make the brokers' volumes
-        // owners of the record's ConfigMap.
+        // The record says on which broker groups each ordered topic is placed. That information
+        // must last as long as the stored messages, so make the brokers' volumes owners of the
+        // record's ConfigMap.
         if kind == MetadataResourceKind::Topic {
             let is_full_pass = scope.is_none();
             record
@@ -395,8 +402,9 @@ impl<'a> MetadataPass<'a> {
                 .await?;
         }
 
-        // Write the record before any broker is changed. Otherwise a crash could leave a name in
-        // the brokers without its note, and the name would never be deleted.
+        // Write the record before any broker is changed. Otherwise, after a crash, the brokers
+        // could have a name that the record does not list, and the operator would not delete that
+        // name when its object is deleted.
         record.write(context, cluster).await?;
 
         // Phase 4: change the brokers. First create and update. A failed change stays pending.
@@ -475,14 +483,16 @@ impl<'a> MetadataPass<'a> {
     ) -> Result<(), Error> {
         let context = &*self.shared.context;
 
-        // A *note* in `recorded` says that a name must be deleted once its object is gone. The note
-        // is normally removed after the deletion. But a user's note is kept while a removed broker
-        // group has left its volumes behind: if that group returned, it would bring the user back.
+        // A *note* in `recorded` says that a name must be deleted from the brokers once its object
+        // is gone. The note is normally removed after the deletion. But the retained volumes of a
+        // removed broker group may still hold a deleted user. So keep the notes of users while such
+        // volumes exist: if the group is added again, the note gets the user deleted there too.
         let keeps_deletion_notes = K::KIND == MetadataResourceKind::User
             && !deletions.is_empty()
             && deletion::has_kept_volumes(context, self.cluster).await?;
         if keeps_deletion_notes {
-            // Skip a user that no broker has. Only the user's note is left, and that note is kept.
+            // A user that is already gone from all brokers needs no deletion. It is in `deletions`
+            // only because its note is being kept.
             deletions.retain(|planned| !planned.brokers.is_empty());
         }
 
@@ -539,8 +549,8 @@ impl<'a> MetadataPass<'a> {
             topics::status(K::KIND, object, owners, brokers, failures, &time)
         };
 
-        // The status of a refused object is computed as if no name had an owner. So its tenant does
-        // not learn whether somebody else uses the object's name.
+        // Hide the owners of names when computing the status of a refused object. Otherwise the
+        // status would tell the object's tenant whether somebody else uses the same name.
         let no_owners = BTreeMap::new();
         let mut statuses = Vec::from_iter(
             refused
@@ -551,14 +561,14 @@ impl<'a> MetadataPass<'a> {
         for object in &declared[..object_count] {
             let mut status = status_of(object, &owners);
             if status.is_ready() {
-                // A user is ready only if its Secret can be completed. For other kinds, the call
-                // does nothing.
+                // Finish the user's Secret. If that fails, the user must not be reported as ready.
+                // For topics and consumer groups, the call does nothing.
                 let secret_result = users
                     .complete_secret_and_status(context, object, &mut status)
                     .await;
                 if secret_result.is_err() {
-                    // Store the error in a copy of the object, and compute a status that reports it.
-                    // An error that concerns more than this user ends the pass instead.
+                    // If the error concerns only this user, `catch_user_problem` stores it in a
+                    // copy of the object, and the status reports it. Any other error ends the pass.
                     let mut failed_object = object.clone();
                     catch_user_problem(&mut failed_object, secret_result)?;
                     status = status_of(&failed_object, &owners);
@@ -623,9 +633,9 @@ fn check_accounts(
     }
 }
 
-/// Updates `recorded` from the tables that were read from `brokers`. For topics, places the ordered
-/// topics on broker groups, and counts the queues of each tenant's claims. For users, calls
-/// [`check_accounts`].
+/// Updates the operator's record (`recorded`) from the tables that were read from `brokers`. For
+/// topics, it records on which broker groups each ordered topic is placed, and how many queues each
+/// topic of a tenant has. For users, it calls [`check_accounts`].
 fn update_record_from_brokers(
     cluster: &RocketCluster,
     kind: MetadataResourceKind,

@@ -213,8 +213,8 @@ impl UserAccounts {
         let all_users = [&*users, &user_accounts.accounts_without_object[..]].concat();
         let owners = topics::owners(&all_users);
 
-        // Prepare the Secret of each owner, which yields the user's current account. A placeholder,
-        // which stands for an unreadable object, gets no Secret.
+        // Prepare the Secret of each object that owns its user name, and remember the user's
+        // current account. Skip placeholders, which stand for unreadable objects and get no Secret.
         let mut current_account_by_user = HashMap::new();
         for user in users.iter_mut() {
             let owns_name = owners[&*user.name].id() == user.id();
@@ -224,9 +224,9 @@ impl UserAccounts {
             }
         }
 
-        // Rename every user to its current account. This includes the objects that do not own their
-        // user name, so that they keep the same name as the owner and their conflict is still
-        // detected.
+        // Replace each user's name with the name of its current account, such as `billing@2`. If
+        // several objects declare the same user, rename all of them. Otherwise their names would
+        // differ, and the conflict between them would go unnoticed.
         for user in users {
             if let Some(account) = current_account_by_user.get(&user.name) {
                 user.name.clone_from(account);
@@ -269,9 +269,10 @@ impl UserAccounts {
             return Ok(account);
         };
 
-        // During a renewal with an overlap, the brokers must get the new account before the Secret
-        // does. `update_secret` then returns the new account instead of writing it. Such a
-        // *pending* account already counts as the current account.
+        // If a password renewal keeps the old account valid for an overlap period, the brokers must
+        // get the new account before the Secret does. `update_secret` then returns the new account
+        // instead of writing it to the Secret. This *pending* account is treated as the user's
+        // current account, so that it gets created on the brokers.
         let update_result = reconciler.update_secret(user, &mut secret, &origin).await;
         let pending_account = catch_user_problem(user, update_result)?.flatten();
         let data = pending_account.as_ref().unwrap_or(&secret.data);
@@ -495,8 +496,9 @@ impl UserSecretReconciler<'_> {
             return Ok(None);
         };
 
-        // The Secret must name an account of this user. Any generation passes this check, because
-        // the expected name is built with the generation that the Secret itself states.
+        // Check that the Secret's account belongs to this user. An account name consists of the
+        // user's name and a password generation, as in `billing@2`. Only the user's name is checked
+        // here, so the generation is taken from the Secret itself.
         let username = secret.data.get(USERNAME);
         let first_generation = 1;
         let generation = username.map_or(first_generation, |account| {
@@ -615,8 +617,8 @@ impl UserSecretReconciler<'_> {
         // keep that account, and recover its password from the brokers. If no broker has it, keep
         // the new password in `data`.
         //
-        // An account that the status does not record may belong to somebody else, so its password
-        // is never recovered.
+        // Only the recorded account is recovered. Any other account on the brokers may belong to
+        // somebody else, whose password must not end up in this Secret.
         if let Some(credentials) = user.credentials() {
             let recovery_result = self.recover_password(&credentials.username).await;
             let recovered = recovery_result.map_err(|why| {
@@ -654,7 +656,8 @@ impl UserSecretReconciler<'_> {
         let mut new_account = None;
 
         if secret.needs_renewal(user) {
-            // A renewal with the same password would revoke nothing.
+            // A renewal is meant to revoke the old password. If the provided password has not
+            // changed, postpone the renewal until it does.
             if let PasswordOrigin::Provided(password) = origin
                 && *password == data[PASSWORD]
             {
@@ -702,9 +705,10 @@ impl UserSecretReconciler<'_> {
 
         let certificate_result = self.update_client_certificate(user, data, now_seconds);
 
-        // The user's clients must trust the cluster's own CAs, and the CAs that the operator trusts
-        // when it connects to the cluster. While the servers switch to another TLS Secret, the
-        // operator trusts the CAs of both the old and the new Secret.
+        // The user's clients must trust the CAs that the operator has generated for the cluster, if
+        // any. They also get the CAs that the operator trusts when it connects to the servers.
+        // During a switch to another TLS Secret, these include the CAs of both the old and the new
+        // Secret.
         let cas_trusted_by_operator = self
             .shared
             .context

@@ -313,9 +313,9 @@ fn group_row(
     }
 }
 
-/// Returns the role to show for a member of a dledger group. If a member has not reported its
-/// dledger status, `standing.role` is "master" or "slave". These roles are shown as "leader" and
-/// "follower", to match the other members.
+/// Returns the role to show for a member of a dledger group. For a member that has not reported its
+/// dledger status, `standing.role` is "master" or "slave". This function translates those roles to
+/// "leader" and "follower", the terms that the other members report.
 fn dledger_role(standing: &ReplicaRoleInfo) -> &'static str {
     let has_reported_status = standing.term.is_some();
     if has_reported_status {

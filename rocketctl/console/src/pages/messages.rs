@@ -83,7 +83,8 @@ pub(crate) fn body(
     let text = std::str::from_utf8(&content).ok();
     let is_binary = text.is_none_or(|text| text.contains('\0'));
 
-    // Valid UTF-8 that contains a NUL counts as binary, and is shown as text only on request.
+    // Content with a NUL counts as binary even if it is valid UTF-8. Such content is shown as text
+    // only if the user asks for the form `text`.
     let text_to_show = match requested_form {
         "text" => text,
         "hex" => None,

@@ -135,9 +135,9 @@ pub(crate) fn page(brokers: &[(String, PendingStatsResult<'_>)]) -> PendingMessa
         })
         .collect();
 
-    // If any broker has reported something, such as a row or support for timers, show it. If none
-    // has, the page can say "none" only if all brokers have responded. Otherwise the field is
-    // `None`, which means unknown.
+    // Each of the three fields below is `None` if its value is unknown. The value is known if some
+    // broker has reported something (support for timers, or a row). An empty result is known only
+    // if all brokers have responded.
     let is_known = |has_found_any: bool| has_found_any || have_all_responded;
     page.timers = is_known(supports_timers).then_some(supports_timers);
     page.topics = is_known(!topic_rows.is_empty()).then_some(topic_rows);

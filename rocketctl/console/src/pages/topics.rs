@@ -164,8 +164,8 @@ fn set_bar_lengths(queues: &mut [TopicQueueRow]) {
     }
 }
 
-/// The smallest backlog that can be drawn as a full bar. Every running consumer group is a few
-/// messages behind, and such a small backlog should not look alarming.
+/// The minimum scale of the backlog bars: a backlog of fewer messages than this never fills its
+/// bar. Every running consumer group is a few messages behind, which should not look alarming.
 pub(crate) const SMALL_BACKLOG: f64 = 100.0;
 
 /// The length of a bar, in percent of `max`. A small positive value still gets a visible bar.

@@ -127,13 +127,15 @@ pub(super) async fn detail(Path(group): Path<String>, visit: ConsoleRequestConte
     let search_result = match route(&cache, &topic).await {
         Ok(route) => scan_topic(&visit, &route, &topic).await,
         Err(problem) => {
-            // The route lookup has failed. Conclude that the topic is absent only if the name
-            // servers have answered, the group name is valid, and brokers are registered.
+            // The route lookup has failed, which may or may not mean that the topic is absent.
+            // Conclude that it is absent only after ruling out the other causes: name servers that
+            // do not answer, an invalid group name, and a cluster without registered brokers.
             let is_topic_absent = problem.status() != StatusCode::SERVICE_UNAVAILABLE
                 && check_name(&group).is_ok()
                 && cache.masters().await.is_ok();
 
-            // The topic is absent if no message of the group has failed yet, which is not an error.
+            // An absent topic is not an error. It means that no message of the group has failed
+            // yet.
             if is_topic_absent {
                 Ok(MessageSearchResults::default())
             } else {

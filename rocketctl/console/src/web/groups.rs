@@ -130,9 +130,10 @@ fn add_broker_responses(
     members: &CachedAdminResponse<Option<ConsumerConnection>>,
     config: &CachedAdminResponse<Option<SubscriptionGroupConfig>>,
 ) {
-    // If the group consumes no queues, only its config shows whether the group exists. If the
-    // config request is also unanswered, list the master as unresponsive, even if it has reported
-    // the progress. Otherwise the page could wrongly say that the group does not exist.
+    // A group that consumes no queues shows up only in the response to the `config` request. If
+    // this master has not answered that request, list the master as unresponsive, even if it has
+    // answered the `progress` request. Otherwise the page could wrongly say that the group does not
+    // exist.
     let is_config_unanswered = config.value.is_none() && !config.is_refused();
     let is_existence_unknown = snapshot.queue_progress.is_empty() && is_config_unanswered;
     match progress.value.as_deref() {

@@ -349,7 +349,7 @@ async fn trace(
         .and_then(|values| values.get("msgTraceTopicName"));
     let topic = configured_topic.map_or(TRACE_TOPIC, String::as_str);
 
-    // `?` returns if the route lookup failed. A successful lookup without a route means that the
+    // Return `None` if the route lookup has failed. If the lookup succeeds but finds no route, the
     // trace topic does not exist.
     let route_response = cache.route(topic).await.value?;
     let Some(route) = &*route_response else {

@@ -63,8 +63,8 @@ pub struct ConsoleSettings {
     /// Whether visitors must sign in with the credentials of a RocketMQ user. That user's
     /// permissions on the brokers then determine what a page shows and may change.
     pub requires_sign_in: bool,
-    /// An authenticating proxy that passes on the name of the signed-in user. Takes effect only
-    /// with `requires_sign_in`.
+    /// An authenticating proxy that passes on the name of the signed-in user. It is ignored unless
+    /// `requires_sign_in` is set.
     pub auth_proxy: Option<AuthProxySettings>,
     /// The host names that browsers may use to reach the console, in addition to `localhost`. This
     /// setting applies only if the console listens on a loopback address.
@@ -83,7 +83,7 @@ struct ConsoleAppState {
     settings: ConsoleSettings,
     templates: Templates,
     /// The CSRF token for visitors without a session. The token appears only in pages that this
-    /// process serves, so other sites cannot submit forms.
+    /// process serves, so other sites cannot learn it and cannot forge a form submission.
     csrf_token: String,
     /// Whether the console listens on a loopback address, so that only this computer can reach it.
     is_loopback_only: bool,

@@ -186,8 +186,9 @@ async fn fetch_password(app: &ConsoleAppState, user: &str) -> Result<String, Con
         .await
         .map_err(ConsolePageError::offline)?;
 
-    // Use the answer of the first master that has the user. If no master has the user, return
-    // `failure`, in which the answer "no such user" takes precedence over a failed request.
+    // Use the answer of the first master that has the user. If no master has the user, return the
+    // error in `failure`. That error is "no such user" if any master has said so, and otherwise the
+    // error of the first failed request.
     let mut failure = None;
     for (_, address) in &masters {
         match app.cluster.admin().user(address, user).await {

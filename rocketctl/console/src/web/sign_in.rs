@@ -424,8 +424,8 @@ pub(super) async fn log_out(
     let headers = request.headers().clone();
     let key = cookie(&headers, COOKIE).unwrap_or_default();
     if let Some(session) = app.sessions.find(|session_key, _| session_key == key) {
-        // The CSRF token of the sign-in form is accepted as well as the session's own token. Ending
-        // a session needs no more proof than starting one.
+        // Accept either the session's CSRF token or the token for visitors without a session. The
+        // latter is enough to sign in, so it is also enough to sign out.
         let tokens = [session.user_context.csrf_token.as_str(), &app.csrf_token];
         if let Err(problem) = mutation::read(request, &headers, &tokens).await {
             return problem.show(&visit);

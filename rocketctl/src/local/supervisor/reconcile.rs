@@ -420,9 +420,10 @@ impl Supervisor {
                 // expects.
                 report.config_hash.clone_from(&handle.pod.config_hash);
 
-                // Only a restart replaces a stale list. But the planner delays that restart until
-                // the broker has registered with all name servers and the new name server is ready,
-                // so it would wait forever. Pretend that both conditions already hold.
+                // A broker with a stale list must be restarted to get the new list. But the planner
+                // restarts a broker only once the broker has registered with all name servers and
+                // the new name server is ready. With a stale list, the planner would wait forever.
+                // So pretend that both conditions already hold.
                 report.registered |= has_stale_list(&handle.pod);
                 pod.ready |=
                     is_any_list_stale && handle.pod.program == LocalPodProgramKind::NameServer;

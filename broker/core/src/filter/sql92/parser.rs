@@ -199,8 +199,8 @@ fn equality_node(mut left: SqlNode, right: SqlNode, is_inequality: bool) -> SqlP
     // by moving the NOT from the property to the whole comparison.
     let should_move_not = match right {
         SqlNode::Text(_) => true,
-        // Before a number, NOT is moved only for `=`. Upstream's reading of `NOT a <> 7` does match
-        // messages, so that reading is kept.
+        // In a comparison with a number, move the NOT only for `=`. With `<>`, as in `NOT a <> 7`,
+        // upstream's interpretation does match some messages, so keep that interpretation.
         SqlNode::Number(_) => !is_inequality,
         _ => false,
     };

@@ -16,10 +16,9 @@ use store::LightQueueMap;
 
 use super::{ConsumerOffsetManager, GroupTopicOffsets, OffsetCell};
 
-/// The maximum number of light queue offsets that are exported, both in the JSON file and in the
-/// response to GET_ALL_CONSUMER_OFFSET (43). If there are more offsets and they are stored in the
-/// state log, none of them is exported. The value is the number of light queues that Apache's
-/// broker allowed before 5.5.
+/// Above this number of light queue offsets, the JSON file and the response to
+/// GET_ALL_CONSUMER_OFFSET (43) omit these offsets, provided that the state log stores them. The
+/// value is the number of light queues that Apache's broker allowed before 5.5.
 const MAX_EXPORTED: usize = 20_000;
 /// A round of *compaction* replaces cells by idle offsets. A cell that could not become idle in one
 /// round is retried in later rounds, oldest cell first. Each round retries at most this many cells.
@@ -138,7 +137,7 @@ impl ConsumerOffsetManager {
                 .committed
                 .extend(idle_offset.map(|offset| (0, offset)));
 
-            // An idle offset has already been counted.
+            // Count the offset only if it is new. If it was idle before, it is already counted.
             if idle_offset.is_none() {
                 self.counts.on_light_queues.fetch_add(1, Ordering::Relaxed);
             }
@@ -150,8 +149,8 @@ impl ConsumerOffsetManager {
                 self.counts.on_retry_topics.fetch_add(1, Ordering::Relaxed);
             }
 
-            // If the topic has many queues, the pair weighs more in the users' shares: one more
-            // entry for each extra block of queues.
+            // Also count the pair's extra blocks of queues. If the topic has many queues, each
+            // extra block counts as one more entry in the users' shares.
             let extra_blocks = self.extra_blocks_per_pair(topic);
             self.queue_blocks
                 .count
@@ -312,7 +311,7 @@ impl ConsumerOffsetManager {
             .filter_map(|queue| Some(parse_queue_name(queue)?.0))
             .collect();
 
-        // Groups with idle offsets.
+        // Start with the groups that have idle offsets on these parent topics.
         let mut groups = BTreeSet::new();
         for (group, idle_offsets) in self.idle_light_queue_offsets.read().iter() {
             if idle_offsets
@@ -323,7 +322,8 @@ impl ConsumerOffsetManager {
             }
         }
 
-        // Groups with cells. The compaction queue lists the cells of all light queues.
+        // Add the groups whose offsets are in cells. Find them through the compaction queue, which
+        // lists every cell of a light queue.
         let keys = self.light_queue_compaction_queue.lock();
         for (group, queue) in keys.new_keys.iter().chain(&keys.keys_to_retry) {
             let has_selected_parent =
@@ -347,12 +347,14 @@ impl ConsumerOffsetManager {
         keys.new_keys.len() + keys.keys_to_retry.len()
     }
 
-    /// Sets whether the state log has all offsets.
+    /// Sets whether the state log stores all offsets. If so, the JSON form may omit the offsets of
+    /// light queues.
     pub(crate) fn set_logged(&self, is_logged: bool) {
         self.uses_state_log.store(is_logged, Ordering::Relaxed);
     }
 
-    /// From now on, writes all light queue offsets to the file, regardless of their number.
+    /// From now on, writes all light queue offsets to the file, regardless of their number. This
+    /// lets Apache's broker read them (`exportLightQueues`).
     pub fn export_light_offsets(&self) {
         self.exports_light_queue_offsets
             .store(true, Ordering::Relaxed);

@@ -30,7 +30,8 @@ pub(crate) struct StateLogConsumerOffset {
 }
 
 impl StateLogConsumerOffset {
-    /// Converts a value of [`StateLogOffsetTable::light_queues`].
+    /// Creates the offset from its compact form in [`StateLogOffsetTable::light_queues`], where a
+    /// negative value marks a removed offset.
     fn of_light(offset: i64) -> Self {
         Self {
             offset: (offset >= 0).then_some(offset),

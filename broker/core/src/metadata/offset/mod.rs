@@ -607,7 +607,7 @@ impl ConsumerOffsetManager {
         }
 
         // The merge prefers the table with the newer version. If this table was rebuilt from the
-        // state log, no slave can have a newer one. The version `None` tells the merge so.
+        // state log, no slave can have a newer table. Pass `None` as the version to indicate that.
         let master_version = (!is_from_state_log).then_some(version.counter);
         merge::returning_master_offsets(&mut merged_table, master_version, slaves);
 
@@ -951,7 +951,7 @@ impl ConsumerOffsetManager {
         topics
     }
 
-    /// The groups that may have committed offsets.
+    /// The groups in the offset table. The result may include groups that have no committed offset.
     pub fn groups(&self) -> BTreeSet<String> {
         let groups = self.offsets_by_group.read();
         let idle_groups = self.idle_light_queue_offsets.read();
@@ -1104,8 +1104,8 @@ impl ConsumerOffsetManager {
         let has_lmq_table = is_file && self.has_lmq_file_format;
         let state_log_offset = self.state_log_offset();
 
-        // The version is read before the offsets. So the table may be newer than its version, but
-        // never older.
+        // Read the version before the offsets, so that the exported offsets are at least as new as
+        // the exported version.
         let version = *self.data_version.lock();
         let slave_commits_checked_offset = self.slave_commits_checked_until.load(Ordering::Acquire);
         let mut tables = self.export_tables(after_key, has_lmq_table);

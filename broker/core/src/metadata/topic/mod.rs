@@ -666,7 +666,7 @@ impl TopicConfigManager {
             return Ok(Arc::clone(topic));
         }
 
-        // The number comes from the group's settings, which accept any value.
+        // `queues` comes from the group's settings, which accept any value, so limit it.
         let queue_count = limit_queue_count(queues);
         let config = TopicConfig {
             topic_name: topic.to_owned(),

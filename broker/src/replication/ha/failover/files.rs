@@ -141,9 +141,8 @@ impl ReplicaStateFiles {
             corrected.state.log_id = None;
         }
         if corrected.epochs.highest() == 0 {
-            // There are no epochs, so this log can be compared with the master's log only by
-            // checksums. Clear `log_id`, because that kind of comparison is used when `log_id` is
-            // `None`.
+            // Without epochs, this log can be compared with the master's log only by checksums.
+            // Clear `log_id`, because a member without a `log_id` uses that kind of comparison.
             corrected.state.log_id = None;
         }
 

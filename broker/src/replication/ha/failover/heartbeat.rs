@@ -24,17 +24,18 @@ const QUIET_OUTAGE: Duration = Duration::from_secs(10);
 /// How long a stopping master waits for the name servers, which host the controller, to elect a
 /// leader among themselves.
 const CONTROLLER_ELECTION_LIMIT: Duration = Duration::from_secs(3);
-/// The number of election timeouts for which a member may fail to register with any name server,
-/// although it reaches the controller. After that, the member becomes ineligible to lead, because
-/// no client could find it.
+/// How long a member that reaches the controller may fail to register with every name server, as a
+/// multiple of the election timeout. After that time, the member becomes ineligible to lead,
+/// because no client could find it.
 const UNREGISTERED_TIMEOUTS: u32 = 3;
 /// While the controller does not respond, this member asks the other members for the group's state
 /// at this interval.
 const PEER_INTERVAL: Duration = Duration::from_millis(250);
 /// The timeout of a request to another member.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long heartbeats are forwarded through a follower of the controller, in election timeouts.
-/// Forwarding begins when the controller's leader has been unreachable for two heartbeats in a row.
+/// How long heartbeats are forwarded through a follower of the controller, as a multiple of the
+/// election timeout. Such a period begins when the controller's leader has been unreachable for two
+/// heartbeats in a row.
 const FORWARDING_TIMEOUTS: u32 = 5;
 
 /// How heartbeats reach the controller's leader: directly, or through a follower.
@@ -137,8 +138,10 @@ pub(super) async fn run(failover: &FailoverService) {
                     .store(is_unfit_without_successor, Ordering::Release);
             }
             Err(reason) => {
-                // The controller runs in the name servers, so the registration is probably failing
-                // too. That must not make this broker unfit, so start the grace period anew.
+                // The controller runs in the name servers, so this broker's registration with them
+                // is probably failing too. An outage of the name servers must not make this broker
+                // unfit to lead. So restart the grace period during which a failing registration is
+                // tolerated.
                 registration_grace_start = clock.monotonic();
 
                 let is_long_outage = clock.monotonic() - last_response_at > QUIET_OUTAGE;

@@ -387,7 +387,8 @@ impl FailoverService {
     }
 
     /// On a master: whether an election could lose acknowledged messages that lie before the log
-    /// position `end`. That is possible if an electable member lacks some of those messages.
+    /// position `end`. That is possible only on an asynchronous master, and only if an electable
+    /// member lacks some of those messages.
     pub(super) fn election_could_lose_messages(&self, end: u64) -> bool {
         let config = self.broker.node.config();
         let mut member = self.member();

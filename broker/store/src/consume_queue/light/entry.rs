@@ -173,8 +173,9 @@ pub(super) struct SnapshotCoverage {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum JournalPayload {
     Unit(LightQueueUnit),
-    /// Replaces a queue's head with the first value. In the journal, the second value is the former
-    /// head, which is needed to undo the entry. In the table, the second value is `None`.
+    /// Replaces a queue's state (its *head*). The first value is the new head. In the journal, the
+    /// second value is the former head, which is needed to undo the entry. In the table, the second
+    /// value is `None`.
     Head(LightQueueState, Option<LightQueueState>),
     /// Records only how far the log has been dispatched.
     Progress,
@@ -325,7 +326,8 @@ impl<'a> JournalEntry<'a> {
                     links: fields.links(levels(queue_offset))?,
                 })
             }
-            // A head is the current state of a queue. The former head serves to undo the entry.
+            // A *head* is the state of a queue. The second kind of head entry also has the former
+            // head, which is needed to undo the entry.
             KIND_HEAD => JournalPayload::Head(LightQueueState::decode(&mut fields)?, None),
             KIND_HEAD_AND_FORMER_HEAD => JournalPayload::Head(
                 LightQueueState::decode(&mut fields)?,

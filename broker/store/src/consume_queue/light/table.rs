@@ -510,8 +510,9 @@ impl LightQueueIndex {
         mut former: LightQueueState,
         log_min: u64,
     ) -> Result<(), StoreError> {
-        // Retention has not updated the former head since it was replaced. So advance its minimum
-        // offset past the expired units now.
+        // Log files may have been deleted since `former` was replaced, and retention updates only a
+        // queue's current head. So advance the minimum offset of `former` past the expired units
+        // now.
         let links = former.all_links();
         let is_expired = |offset| {
             self.find_unit(queue, former.max_offset, &links, offset)

@@ -152,25 +152,27 @@ impl SafetyGate<'_> {
             return Ok(());
         };
 
-        // The restart takes writable queues away in three cases. First, the pod is a master with a
-        // fixed role, so no other broker takes over.
+        // Find out whether the restart takes writable queues away. It does if the pod is a master
+        // with a fixed role, because no other broker takes over.
         let is_fixed_master =
             !self.cluster.elects_master(desired.group) && group.master.as_ref() == Some(&pod.name);
 
-        // Second, the pod is an in-sync broker in synchronous mode, in which the master rejects
-        // messages while its slave is down.
+        // In synchronous mode, restarting any in-sync broker takes writable queues away, because
+        // the master rejects messages while its slave is down.
         let is_synchronous_replica = self.cluster.mode == ClusterMode::MasterSlaveSync
             && pod.ready
             && group
                 .broker(desired.ordinal)
                 .is_some_and(|b| b.in_sync == Some(true));
 
-        // Both cases matter only if the group accepts messages now.
+        // Restarting a fixed master or a synchronous replica takes nothing away unless the group
+        // accepts messages now.
         let stops_writable_group =
             (is_fixed_master || is_synchronous_replica) && group.accepts_messages(self.observed);
 
-        // Third, the pod is a master that is not ready only because it is still registering. Such a
-        // master already serves the producers that have its route.
+        // The restart also takes writable queues away if the pod is a master that has yet to
+        // register with a name server. Such a master is not ready, but it already serves the
+        // producers that still have a route to it.
         let takes_queues_away = stops_writable_group || self.is_registering(pod);
         if !takes_queues_away {
             return Ok(());
@@ -267,8 +269,9 @@ impl SafetyGate<'_> {
         } else if let Some(other) = self.pending_replacement_group(group.group) {
             format!("{} takes messages", self.name(other))
         } else if let Some(restart) = restart_in_other_group {
-            // The planned restart may stop the other group from accepting messages. So wait for the
-            // next reconcile, which sees whether the other group still accepts them.
+            // A pod of another group restarts in this reconcile, which may stop that group from
+            // accepting messages. So delay the fence until the next reconcile, which sees whether
+            // that group still accepts messages.
             format!("{} is restarted", restart.pod)
         } else {
             return Ok(());

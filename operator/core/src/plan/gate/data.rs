@@ -22,9 +22,9 @@ fn claim_deletion_message(pod: &str) -> String {
     format!("the claim {CLAIM}-{pod} is being deleted")
 }
 
-/// Checks that the brokers with these ordinals have caught up with their master. The reason in the
-/// error is worded as a condition to wait for, such as "POD has caught up". See
-/// [`SafetyGate::check_can_spare_slave`].
+/// Checks that the brokers with these ordinals have caught up with their master. The error's text
+/// names the event to wait for, such as "POD has caught up", because it completes the sentence "the
+/// pod is removed when ...". See [`SafetyGate::check_can_spare_slave`].
 fn check_have_caught_up(group: &ObservedBrokerGroup, ordinals: &[i32]) -> Result<(), StepBlocker> {
     match group.first_lagging_pod(ordinals) {
         Some(lagging_pod) => {
@@ -210,10 +210,10 @@ impl SafetyGate<'_> {
             return Vec::from_iter(1..desired_size);
         }
 
-        // No slave remains, so the master must have every message. A ready slave follows the
-        // master, and so has nothing that the master lacks. But a slave that runs without being
-        // ready may have the only copy of some messages. So check those slaves, unless they are
-        // marked as ignored.
+        // The group shrinks to its master alone, so the master must have every message. A ready
+        // slave follows the master, and has nothing that the master lacks. A slave that is running
+        // but not ready may have the only copy of some messages. So return these unready slaves,
+        // except those that the user has marked as ignored.
         let runs_without_following = |ordinal: &i32| {
             let pod = self
                 .observed
@@ -476,8 +476,8 @@ impl SafetyGate<'_> {
         Ok(())
     }
 
-    /// Checks that the volume of `pod` can be deleted without waiting for `other`. `other` is a
-    /// name server, or a broker of another group.
+    /// Checks that `other`, a name server or a broker of another group, does not delay the deletion
+    /// of the volume of `pod`. The deletion normally waits while `other` is unhealthy.
     fn check_pod_outside_group(
         &self,
         other: &DesiredPod,
@@ -498,9 +498,9 @@ impl SafetyGate<'_> {
             return Ok(());
         }
 
-        // If `pod` is not ready itself, wait for `other` only if `other` is missing or stopping.
-        // Without this exception, broken brokers would wait for each other forever, for example
-        // after the loss of a disk that held several volumes.
+        // `other` is unhealthy. If `pod` is not ready either, the deletion of its volume waits only
+        // if `other` is missing or stopping. Otherwise two broken brokers would wait for each other
+        // forever, for example after the loss of a disk that held both their volumes.
         if !pod.ready && unhealthy.availability != PodAvailability::Absent {
             return Ok(());
         }
