@@ -49,7 +49,7 @@ spec:
               clusterRef:
                 description: |-
                   The RocketCluster to back up. It must be in the same namespace, and must have
-                  spec.broker.backup set.
+                  `spec.broker.backup` set.
                 properties:
                   name:
                     description: The name of a RocketCluster in the same namespace as this resource.
@@ -157,7 +157,7 @@ spec:
                 format: int64
                 type: integer
               phase:
-                description: The progress of a backup.
+                description: The progress of a backup. Pending means that the backup cannot start yet.
                 enum:
                 - Running
                 - Completed

@@ -56,8 +56,8 @@ spec:
                     type: string
                   namespace:
                     description: |-
-                      The namespace of the RocketCluster. To use a cluster in another namespace, that cluster must
-                      list this resource's namespace in spec.tenants. Default: the namespace of this resource.
+                      The namespace of the RocketCluster. A cluster in another namespace must list this resource's
+                      namespace in `spec.tenants`. Default: the namespace of this resource.
                     maxLength: 63
                     minLength: 1
                     pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
@@ -69,7 +69,7 @@ spec:
                 description: "Whether the group may consume. Default: true for a new group."
                 type: boolean
               group:
-                description: "The name of the consumer group in RocketMQ. It cannot be changed. Default: metadata.name."
+                description: "The name of the consumer group in RocketMQ. It cannot be changed. Default: `metadata.name`."
                 maxLength: 255
                 minLength: 1
                 pattern: ^[%|a-zA-Z0-9_-]+$
@@ -85,7 +85,10 @@ spec:
                     minimum: 1.0
                     type: integer
                   model:
-                    description: What happens if several clients of a group subscribe to one lite topic.
+                    description: |-
+                      The way in which several clients of a group share one lite topic. With Shared (the default),
+                      each message goes to one of the clients. With Exclusive, the newest subscriber receives all
+                      messages, and the others lose their subscription.
                     enum:
                     - Shared
                     - Exclusive
@@ -104,8 +107,8 @@ spec:
                     type: boolean
                   topic:
                     description: |-
-                      The RocketMQ name of the parent topic of the lite topics. The parent must have the
-                      messageType Lite.
+                      The parent topic of the lite topics, given by its name in RocketMQ. The parent must have
+                      `messageType: Lite`.
                     maxLength: 127
                     minLength: 1
                     pattern: ^[%|a-zA-Z0-9_-]+$
@@ -113,8 +116,8 @@ spec:
                   wildcard:
                     default: false
                     description: |-
-                      If true, clients receive the messages of all lite topics of the parent without subscribing
-                      to them.
+                      If true, clients receive messages from every lite topic under the parent topic, without
+                      subscribing to each one.
                     type: boolean
                 required:
                 - topic
@@ -247,7 +250,7 @@ spec:
                 type: integer
               whenDeleted:
                 description: |-
-                  The policy that applies when this resource is deleted. A change to spec.whenDeleted has
+                  The policy that applies when this resource is deleted. A change to `spec.whenDeleted` has
                   taken effect once it appears here.
                 enum:
                 - Retain

@@ -42,7 +42,9 @@ spec:
             description: A topic of a RocketCluster.
             properties:
               cleanupPolicy:
-                description: What happens to old messages.
+                description: |-
+                  The policy for old messages. With Delete (the default), they are deleted when they expire. With
+                  Compaction, the newest message of each key is kept. The policy of a topic cannot be changed.
                 enum:
                 - Delete
                 - Compaction
@@ -57,8 +59,8 @@ spec:
                     type: string
                   namespace:
                     description: |-
-                      The namespace of the RocketCluster. To use a cluster in another namespace, that cluster must
-                      list this resource's namespace in spec.tenants. Default: the namespace of this resource.
+                      The namespace of the RocketCluster. A cluster in another namespace must list this resource's
+                      namespace in `spec.tenants`. Default: the namespace of this resource.
                     maxLength: 63
                     minLength: 1
                     pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
@@ -89,7 +91,10 @@ spec:
                 - null
                 type: string
               orderPlacement:
-                description: The set of queues from which the queue of a message group is chosen.
+                description: |-
+                  How a message group (ordering key) is assigned to a queue. With Cluster, the queue is chosen
+                  from all broker groups. With Broker, it is chosen from the broker group that the producer picks.
+                  Default: Cluster for a new topic; an existing topic keeps its setting.
                 enum:
                 - Cluster
                 - Broker
@@ -153,7 +158,7 @@ spec:
                 type: object
                 x-kubernetes-map-type: atomic
               topic:
-                description: "The name of the topic in RocketMQ. It cannot be changed. Default: metadata.name."
+                description: "The name of the topic in RocketMQ. It cannot be changed. Default: `metadata.name`."
                 maxLength: 127
                 minLength: 1
                 pattern: ^[%|a-zA-Z0-9_-]+$
@@ -246,7 +251,7 @@ spec:
                 type: integer
               whenDeleted:
                 description: |-
-                  The policy that applies when this resource is deleted. A change to spec.whenDeleted has
+                  The policy that applies when this resource is deleted. A change to `spec.whenDeleted` has
                   taken effect once it appears here.
                 enum:
                 - Retain

@@ -105,7 +105,7 @@ spec:
                           over one at a time: the operator makes the old master reject new messages, and promotes the
                           new master once it has copied all messages. If you remove a name before the promotion, the
                           old master accepts messages again. Add a name only after its group has been created in this
-                          cluster; a name that is listed earlier has no effect.
+                          cluster. A name that was already listed when the group was created has no effect.
                         items:
                           maxLength: 127
                           minLength: 1
@@ -144,8 +144,8 @@ spec:
                         type: string
                       from:
                         description: |-
-                          The location of the backups. Use the value of `broker.backup.to` of the cluster that was
-                          backed up.
+                          The location of the backups. Copy it from `broker.backup.to` in the cluster that was backed
+                          up.
                         maxLength: 512
                         pattern: ^s3://[a-zA-Z0-9._-]+(/[a-zA-Z0-9._-]+)*$
                         type: string
@@ -160,7 +160,7 @@ spec:
                       secretRef:
                         description: |-
                           A Secret with the settings for the object store. It has the same keys as the Secret in
-                          `broker.backup.secretRef`. Default: the role of the pods' service account is used.
+                          `broker.backup.secretRef`. Default: the pods use the role of their service account.
                         properties:
                           name:
                             description: The name of a Secret in the same namespace as this resource.
@@ -235,8 +235,8 @@ spec:
                       every:
                         default: 30s
                         description: |-
-                          The interval between backups, for example 30s or 5m. A new message can remain without a
-                          backup for about this long.
+                          The interval between backups, for example 30s or 5m. It can take about this long until a new
+                          message is backed up.
                         maxLength: 8
                         pattern: ^(0|[1-9][0-9]*)[smhd]$
                         type: string
@@ -267,17 +267,17 @@ spec:
                         type: object
                       restoreWhenEmpty:
                         description: |-
-                          If true, a broker group whose brokers are all empty is restored from the group's newest
-                          backup. The group starts without data only if the object store confirms that there is no
-                          backup. This lets you use the same manifest for the first installation and for disaster
-                          recovery.
+                          If true, a broker group is restored from its newest backup when none of its brokers has any
+                          data. The group starts without data only if the object store confirms that there is no
+                          backup. This field lets you use the same manifest for the first installation and for
+                          disaster recovery.
                         type: boolean
                       secretRef:
                         description: |-
                           A Secret with the settings for the object store. It can have the keys AWS_ACCESS_KEY_ID,
                           AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL, which work like the environment
                           variables. If the object store uses a private CA, add the key ca.crt. Changes to the Secret
-                          take effect without a restart. Default: the role of the pods' service account is used.
+                          take effect without a restart. Default: the pods use the role of their service account.
                         properties:
                           name:
                             description: The name of a Secret in the same namespace as this resource.
@@ -314,9 +314,9 @@ spec:
                     type: object
                   disruptionBudget:
                     description: |-
-                      The PodDisruptionBudgets of the brokers. If every broker group can keep accepting messages
-                      while any one of its brokers is down, each group has its own budget. Otherwise, two or three
-                      groups share each budget.
+                      The PodDisruptionBudgets of the brokers. Each broker group has its own budget if every group
+                      can lose any one broker and still accept messages. Otherwise, each budget covers two or
+                      three groups.
                     properties:
                       maxUnavailable:
                         description: |-
@@ -345,10 +345,10 @@ spec:
                     properties:
                       dataDurability:
                         description: |-
-                          What a master does in mode 2m-2s-sync while none of its slaves is in sync. With Required
-                          (the default), the master rejects messages, so a group of two brokers accepts no messages
-                          until its second broker is back. With Preferred, the master acknowledges messages that only
-                          it has stored. A change takes effect without a restart.
+                          Sets what a master does in mode 2m-2s-sync while none of its slaves is in sync. With
+                          Required (the default), the master rejects messages, so a group of two brokers accepts no
+                          messages until its second broker is back. With Preferred, the master acknowledges messages
+                          even though no slave has them. A change takes effect without a restart.
                         enum:
                         - Required
                         - Preferred
@@ -370,8 +370,8 @@ spec:
                     description: |-
                       The number of broker groups (broker names). You must set this field to use an autoscaler. If
                       you define pools, this number applies only to the one pool that omits its own `groups`
-                      field. Default: 1 in mode single-master; otherwise the number of existing groups, but at
-                      least 1 in mode dledger and at least 2 in the other modes.
+                      field. Default: 1 in mode single-master; otherwise the number of existing groups (at least 1
+                      in mode dledger, and at least 2 in the other modes).
                     format: int32
                     maximum: 999.0
                     minimum: 1.0
@@ -387,8 +387,8 @@ spec:
                     type: string
                   names:
                     description: |-
-                      Explicit broker names for the groups 0, 1 and so on, which are used instead of
-                      `<namePrefix>-N`. For example, you can keep the names of a cluster from which you migrate.
+                      Explicit broker names to use instead of `<namePrefix>-N`, in the order of the group numbers,
+                      starting with 0. For example, you can keep the names of a cluster from which you migrate.
                       The list cannot be changed.
                     items:
                       maxLength: 127
@@ -404,9 +404,9 @@ spec:
                     description: Settings for the broker pods.
                     properties:
                       affinity:
-                        description: >-
+                        description: |-
                           The affinity of the pods. It replaces the rules that the operator derives from
-                          antiAffinity.
+                          `antiAffinity`.
                         properties:
                           nodeAffinity:
                             type: object
@@ -427,10 +427,10 @@ spec:
                       antiAffinity:
                         default: Preferred
                         description: |-
-                          Whether the brokers of one group, the name servers, or the console pods may share a node.
-                          With Preferred (the default), they share a node only if there are not enough nodes. With
-                          Required, they never share a node, and a pod stays pending until it can have its own node. A
-                          change causes a rolling restart.
+                          Whether two of these pods may run on the same node. For brokers, this applies within each
+                          group. With Preferred (the default), they share a node only if there are not enough nodes.
+                          With Required, they never share a node, and a pod stays pending until it can have its own
+                          node. A change causes a rolling restart.
                         enum:
                         - Preferred
                         - Required
@@ -467,7 +467,7 @@ spec:
                       initContainers:
                         description: |-
                           Containers that run before the server starts, and before a backup is restored. They can
-                          mount the same volumes as sidecars.
+                          mount the same volumes as the containers in `sidecars`.
                         items:
                           properties:
                             args:
@@ -561,8 +561,8 @@ spec:
                           type: string
                         description: |-
                           Additional labels for the pods. The operator reserves all labels with the prefix
-                          `rocketcluster.io/`, and the `app.kubernetes.io/` labels `name`, `instance`, `component` and
-                          `managed-by`.
+                          `rocketcluster.io/`. Under `app.kubernetes.io/`, it reserves `name`, `instance`, `component`
+                          and `managed-by`.
                         maxProperties: 64
                         type: object
                       nodeSelector:
@@ -584,7 +584,8 @@ spec:
                       sidecars:
                         description: |-
                           Additional containers in the pods, for example for log shipping or a service mesh. They can
-                          mount the volumes listed in `volumes`, and the server's data volume under the name `data`.
+                          mount the volumes listed in `volumes`, and also the server's data volume, which is named
+                          `data`.
                         items:
                           properties:
                             args:
@@ -694,7 +695,7 @@ spec:
                       topologySpreadConstraints:
                         description: |-
                           The topology spread constraints of the pods. They replace the constraint that the operator
-                          derives from zoneSpread.
+                          derives from `zoneSpread`.
                         items:
                           properties:
                             labelSelector:
@@ -728,8 +729,8 @@ spec:
                       userId:
                         description: |-
                           The ID that the processes use as both user ID and group ID. The volume also belongs to this
-                          group. Default: the ID that was chosen when the operator was installed, which is normally
-                          10001 and is left unset for OpenShift.
+                          group. Default: the ID that was chosen when the operator was installed (normally 10001, but
+                          unset for OpenShift).
                         format: int64
                         minimum: 1.0
                         type: integer
@@ -818,7 +819,7 @@ spec:
                                   x-kubernetes-preserve-unknown-fields: true
                               type: object
                             name:
-                              description: The name of the volume, by which volumeMounts refers to it.
+                              description: The name of the volume. Entries in `volumeMounts` refer to this name.
                               maxLength: 63
                               minLength: 1
                               type: string
@@ -874,10 +875,10 @@ spec:
                       zoneSpread:
                         default: Preferred
                         description: |-
-                          How the brokers of one group, the name servers, or the console pods are spread across zones.
-                          With Preferred (the default), they are spread as far as the nodes have capacity. With
-                          Required, they must be spread evenly across at least two zones, and a pod stays pending if
-                          that is not possible. A change causes a rolling restart.
+                          How related pods are spread across zones. Related pods are the brokers of one group, the
+                          name servers, or the console pods. With Preferred (the default), they are spread as evenly
+                          as node capacity allows. With Required, they must be spread evenly across at least two
+                          zones, and a pod stays pending if that is not possible. A change causes a rolling restart.
                         enum:
                         - Preferred
                         - Required
@@ -896,7 +897,7 @@ spec:
                     items:
                       description: |-
                         A range of consecutively numbered broker groups, with settings that override those in
-                        spec.broker.
+                        `spec.broker`.
                       properties:
                         firstGroup:
                           default: 0
@@ -909,8 +910,9 @@ spec:
                           type: integer
                         groups:
                           description: |-
-                            The number of broker groups in the pool. At most one pool may omit this field. Its size then
-                            comes from spec.broker.groups, which `kubectl scale` and autoscalers change.
+                            The number of broker groups in the pool. At most one pool may omit this field. The size of
+                            that pool then comes from `spec.broker.groups`, which `kubectl scale` and autoscalers
+                            change.
                           format: int32
                           maximum: 999.0
                           minimum: 0.0
@@ -927,12 +929,12 @@ spec:
                           default: {}
                           description: >-
                             Where the pool's pods run. Each field replaces the same field of
-                            spec.broker.pod.
+                            `spec.broker.pod`.
                           properties:
                             affinity:
                               description: |-
-                                The affinity of the pool's pods. It replaces spec.broker.pod.affinity, and also the rules
-                                that the operator derives from antiAffinity.
+                                The affinity of the pool's pods. It replaces `spec.broker.pod.affinity`, and also the rules
+                                that the operator derives from `antiAffinity`.
                               properties:
                                 nodeAffinity:
                                   type: object
@@ -972,7 +974,7 @@ spec:
                         resources:
                           description: >-
                             Resource requests and limits of the pool's brokers. They replace
-                            spec.broker.resources.
+                            `spec.broker.resources`.
                           properties:
                             claims:
                               items:
@@ -990,9 +992,9 @@ spec:
                           type: object
                         storage:
                           default: {}
-                          description: >-
+                          description: |-
                             The volumes of the pool's brokers. Fields that you omit are taken from
-                            spec.broker.storage.
+                            `spec.broker.storage`.
                           properties:
                             size:
                               description: |-
@@ -1004,9 +1006,9 @@ spec:
                               type: string
                             storageClassName:
                               description: |-
-                                The storage class of the volumes. Brokers whose volumes have a different class get new
-                                volumes, one broker at a time, and copy all data from their masters. Such a change requires
-                                mode dledger or spec.broker.failover.
+                                The storage class of the volumes. If existing volumes have a different class, their brokers
+                                get new volumes, one broker at a time, and copy all data from their masters. Such a change
+                                requires either mode dledger or `spec.broker.failover`.
                               maxLength: 253
                               type: string
                           type: object
@@ -1020,9 +1022,9 @@ spec:
                     x-kubernetes-list-type: map
                   rebalanceTopics:
                     description: |-
-                      The ordered topics that also get queues on newly added broker groups. Other ordered topics
-                      stay on their current groups, because adding queues maps keys to different queues, and
-                      messages with the same key can then briefly arrive out of order.
+                      The ordered topics to extend to newly added broker groups. By default, an ordered topic
+                      stays on its current groups, because adding queues moves keys to different queues. Messages
+                      with the same key can then briefly arrive out of order.
                     items:
                       maxLength: 127
                       minLength: 1
@@ -1042,8 +1044,8 @@ spec:
                   resources:
                     description: |-
                       Resource requests and limits of each broker. Default: requests of 100m CPU and 128Mi memory;
-                      the memory limit is the largest of three values: 1Gi, four times
-                      config.memoryBudgetBytes, and four times config.tailRingBytes.
+                      the memory limit is the largest of three values: 1Gi, four times `config.memoryBudgetBytes`,
+                      and four times `config.tailRingBytes`.
                     properties:
                       claims:
                         items:
@@ -1063,13 +1065,13 @@ spec:
                     default: {}
                     description: |-
                       Settings for the removal of broker groups that the spec no longer includes. A group is
-                      normally removed only after its messages have been consumed. These lists define the
-                      exceptions.
+                      normally removed only after its messages have been consumed. The lists in this object define
+                      the exceptions.
                     properties:
                       ignoredConsumerGroups:
                         description: |-
-                          Consumer groups that are no longer in use, and that the removal should not wait for. These
-                          groups lose their unconsumed messages on the removed brokers.
+                          Consumer groups that are no longer in use. The removal of a broker group does not wait for
+                          them. These consumer groups lose their unconsumed messages on the removed brokers.
                         items:
                           maxLength: 255
                           minLength: 1
@@ -1090,8 +1092,8 @@ spec:
                         description: |-
                           The names of broker groups whose master is permanently lost, such as broker-2. When you
                           scale in, these groups are removed without being drained, so their unconsumed messages are
-                          lost. The master must have been absent for five minutes. If the master returns or the group
-                          is recreated, the entry no longer has any effect.
+                          lost. An entry takes effect only after the master has been absent for five minutes. If the
+                          master returns or the group is recreated, the entry no longer has any effect.
                         items:
                           maxLength: 255
                           minLength: 1
@@ -1158,8 +1160,8 @@ spec:
                   rule: "!has(self.pools) || self.pools.all(a, self.pools.all(b, a.name == b.name || a.firstGroup > b.firstGroup || (has(b.groups) && b.groups == 0) || a.firstGroup + (has(a.groups) ? a.groups : has(self.groups) ? self.groups : 0) <= b.firstGroup))"
               clusterName:
                 description: |-
-                  The name of the cluster in RocketMQ (brokerClusterName). It cannot be changed. Default:
-                  metadata.name.
+                  The name of the cluster in RocketMQ (`brokerClusterName`). It cannot be changed. Default:
+                  `metadata.name`.
                 maxLength: 127
                 minLength: 1
                 pattern: ^[%|a-zA-Z0-9_-]+$
@@ -1239,9 +1241,9 @@ spec:
                     description: Settings for the console's pod.
                     properties:
                       affinity:
-                        description: >-
+                        description: |-
                           The affinity of the pods. It replaces the rules that the operator derives from
-                          antiAffinity.
+                          `antiAffinity`.
                         properties:
                           nodeAffinity:
                             type: object
@@ -1262,10 +1264,10 @@ spec:
                       antiAffinity:
                         default: Preferred
                         description: |-
-                          Whether the brokers of one group, the name servers, or the console pods may share a node.
-                          With Preferred (the default), they share a node only if there are not enough nodes. With
-                          Required, they never share a node, and a pod stays pending until it can have its own node. A
-                          change causes a rolling restart.
+                          Whether two of these pods may run on the same node. For brokers, this applies within each
+                          group. With Preferred (the default), they share a node only if there are not enough nodes.
+                          With Required, they never share a node, and a pod stays pending until it can have its own
+                          node. A change causes a rolling restart.
                         enum:
                         - Preferred
                         - Required
@@ -1302,7 +1304,7 @@ spec:
                       initContainers:
                         description: |-
                           Containers that run before the server starts, and before a backup is restored. They can
-                          mount the same volumes as sidecars.
+                          mount the same volumes as the containers in `sidecars`.
                         items:
                           properties:
                             args:
@@ -1396,8 +1398,8 @@ spec:
                           type: string
                         description: |-
                           Additional labels for the pods. The operator reserves all labels with the prefix
-                          `rocketcluster.io/`, and the `app.kubernetes.io/` labels `name`, `instance`, `component` and
-                          `managed-by`.
+                          `rocketcluster.io/`. Under `app.kubernetes.io/`, it reserves `name`, `instance`, `component`
+                          and `managed-by`.
                         maxProperties: 64
                         type: object
                       nodeSelector:
@@ -1419,7 +1421,8 @@ spec:
                       sidecars:
                         description: |-
                           Additional containers in the pods, for example for log shipping or a service mesh. They can
-                          mount the volumes listed in `volumes`, and the server's data volume under the name `data`.
+                          mount the volumes listed in `volumes`, and also the server's data volume, which is named
+                          `data`.
                         items:
                           properties:
                             args:
@@ -1529,7 +1532,7 @@ spec:
                       topologySpreadConstraints:
                         description: |-
                           The topology spread constraints of the pods. They replace the constraint that the operator
-                          derives from zoneSpread.
+                          derives from `zoneSpread`.
                         items:
                           properties:
                             labelSelector:
@@ -1563,8 +1566,8 @@ spec:
                       userId:
                         description: |-
                           The ID that the processes use as both user ID and group ID. The volume also belongs to this
-                          group. Default: the ID that was chosen when the operator was installed, which is normally
-                          10001 and is left unset for OpenShift.
+                          group. Default: the ID that was chosen when the operator was installed (normally 10001, but
+                          unset for OpenShift).
                         format: int64
                         minimum: 1.0
                         type: integer
@@ -1653,7 +1656,7 @@ spec:
                                   x-kubernetes-preserve-unknown-fields: true
                               type: object
                             name:
-                              description: The name of the volume, by which volumeMounts refers to it.
+                              description: The name of the volume. Entries in `volumeMounts` refer to this name.
                               maxLength: 63
                               minLength: 1
                               type: string
@@ -1709,10 +1712,10 @@ spec:
                       zoneSpread:
                         default: Preferred
                         description: |-
-                          How the brokers of one group, the name servers, or the console pods are spread across zones.
-                          With Preferred (the default), they are spread as far as the nodes have capacity. With
-                          Required, they must be spread evenly across at least two zones, and a pod stays pending if
-                          that is not possible. A change causes a rolling restart.
+                          How related pods are spread across zones. Related pods are the brokers of one group, the
+                          name servers, or the console pods. With Preferred (the default), they are spread as evenly
+                          as node capacity allows. With Required, they must be spread evenly across at least two
+                          zones, and a pod stays pending if that is not possible. A change causes a rolling restart.
                         enum:
                         - Preferred
                         - Required
@@ -1726,8 +1729,8 @@ spec:
                   proxy:
                     description: |-
                       An authenticating proxy that signs people in, for example with OpenID Connect. The console
-                      then acts as the broker user that has the same name as the signed-in person. Default: people
-                      sign in at the console itself.
+                      then acts as the broker user whose name matches that of the signed-in person. Default:
+                      people sign in at the console itself.
                     properties:
                       addresses:
                         description: |-
@@ -1782,7 +1785,7 @@ spec:
                 default: false
                 description: |-
                   If true, all pods are stopped. The volumes and addresses are kept, regardless of
-                  storage.whenScaled.
+                  `storage.whenScaled`.
                 type: boolean
               image:
                 description: |-
@@ -1837,7 +1840,7 @@ spec:
                 description: |-
                   Additional labels for all Kubernetes objects of the cluster, for example for cost allocation
                   or backup tools. A change causes a rolling restart. The operator reserves all labels with
-                  the prefix `rocketcluster.io/`, and the `app.kubernetes.io/` labels `name`, `instance`,
+                  the prefix `rocketcluster.io/`. Under `app.kubernetes.io/`, it reserves `name`, `instance`,
                   `component` and `managed-by`.
                 maxProperties: 64
                 type: object
@@ -1923,10 +1926,11 @@ spec:
                     host:
                       description: |-
                         The host name or IP address that is advertised to clients. Each broker needs a distinct
-                        address, so brokers use this host only if it contains `{name}` or if you set firstPort.
-                        Otherwise, only the name servers use it. In a host such as `{name}.mq.example.org`, `{name}`
-                        becomes the pod name for a broker (demo-broker-0-0), and the StatefulSet name for the name
-                        servers (demo-namesrv). Default: the address of the node, load balancer or Service.
+                        address, so brokers use this host only if it contains `{name}` or if you set `firstPort`.
+                        Otherwise, only the name servers use it. An example is `{name}.mq.example.org`. For a
+                        broker, `{name}` is replaced by the pod name (demo-broker-0-0). For the name servers, it is
+                        replaced by the StatefulSet name (demo-namesrv). Default: the address of the node, load
+                        balancer or Service.
                       maxLength: 190
                       minLength: 1
                       pattern: ^([a-z0-9-]*[{]name[}][a-z0-9-]*\.)?[a-zA-Z0-9.:-]+$
@@ -1964,8 +1968,8 @@ spec:
                     portsPerGroup:
                       default: 9
                       description: |-
-                        The number of ports that are reserved for each broker group if firstPort is set. Each broker
-                        needs three ports. Changing this value moves the brokers to different ports.
+                        The number of ports that are reserved for each broker group if `firstPort` is set. Each
+                        broker needs three ports. Changing this value moves the brokers to different ports.
                       format: int32
                       maximum: 27.0
                       minimum: 3.0
@@ -1973,8 +1977,8 @@ spec:
                     tls:
                       description: |-
                         The TLS mode of this listener. Set `tls: {}` to reject clients that do not use TLS. This
-                        field requires security.tls, which provides the certificate. Default: the mode in
-                        security.tls.mode.
+                        field requires `security.tls`, which provides the certificate. Default: the mode in
+                        `security.tls.mode`.
                       properties:
                         mode:
                           default: Enforcing
@@ -2039,8 +2043,8 @@ spec:
               mode:
                 description: |-
                   The deployment mode, which determines whether and how brokers replicate messages. In a
-                  mode's name, 2m-2s stands for the default size of two masters and two slaves. A cluster can
-                  be larger.
+                  mode's name, 2m-2s stands for two masters and two slaves. That is only the default size, and
+                  a cluster can be larger.
                 enum:
                 - single-master
                 - multi-master
@@ -2095,9 +2099,9 @@ spec:
                     description: Settings for the name server pods.
                     properties:
                       affinity:
-                        description: >-
+                        description: |-
                           The affinity of the pods. It replaces the rules that the operator derives from
-                          antiAffinity.
+                          `antiAffinity`.
                         properties:
                           nodeAffinity:
                             type: object
@@ -2118,10 +2122,10 @@ spec:
                       antiAffinity:
                         default: Preferred
                         description: |-
-                          Whether the brokers of one group, the name servers, or the console pods may share a node.
-                          With Preferred (the default), they share a node only if there are not enough nodes. With
-                          Required, they never share a node, and a pod stays pending until it can have its own node. A
-                          change causes a rolling restart.
+                          Whether two of these pods may run on the same node. For brokers, this applies within each
+                          group. With Preferred (the default), they share a node only if there are not enough nodes.
+                          With Required, they never share a node, and a pod stays pending until it can have its own
+                          node. A change causes a rolling restart.
                         enum:
                         - Preferred
                         - Required
@@ -2158,7 +2162,7 @@ spec:
                       initContainers:
                         description: |-
                           Containers that run before the server starts, and before a backup is restored. They can
-                          mount the same volumes as sidecars.
+                          mount the same volumes as the containers in `sidecars`.
                         items:
                           properties:
                             args:
@@ -2252,8 +2256,8 @@ spec:
                           type: string
                         description: |-
                           Additional labels for the pods. The operator reserves all labels with the prefix
-                          `rocketcluster.io/`, and the `app.kubernetes.io/` labels `name`, `instance`, `component` and
-                          `managed-by`.
+                          `rocketcluster.io/`. Under `app.kubernetes.io/`, it reserves `name`, `instance`, `component`
+                          and `managed-by`.
                         maxProperties: 64
                         type: object
                       nodeSelector:
@@ -2275,7 +2279,8 @@ spec:
                       sidecars:
                         description: |-
                           Additional containers in the pods, for example for log shipping or a service mesh. They can
-                          mount the volumes listed in `volumes`, and the server's data volume under the name `data`.
+                          mount the volumes listed in `volumes`, and also the server's data volume, which is named
+                          `data`.
                         items:
                           properties:
                             args:
@@ -2385,7 +2390,7 @@ spec:
                       topologySpreadConstraints:
                         description: |-
                           The topology spread constraints of the pods. They replace the constraint that the operator
-                          derives from zoneSpread.
+                          derives from `zoneSpread`.
                         items:
                           properties:
                             labelSelector:
@@ -2419,8 +2424,8 @@ spec:
                       userId:
                         description: |-
                           The ID that the processes use as both user ID and group ID. The volume also belongs to this
-                          group. Default: the ID that was chosen when the operator was installed, which is normally
-                          10001 and is left unset for OpenShift.
+                          group. Default: the ID that was chosen when the operator was installed (normally 10001, but
+                          unset for OpenShift).
                         format: int64
                         minimum: 1.0
                         type: integer
@@ -2509,7 +2514,7 @@ spec:
                                   x-kubernetes-preserve-unknown-fields: true
                               type: object
                             name:
-                              description: The name of the volume, by which volumeMounts refers to it.
+                              description: The name of the volume. Entries in `volumeMounts` refer to this name.
                               maxLength: 63
                               minLength: 1
                               type: string
@@ -2565,10 +2570,10 @@ spec:
                       zoneSpread:
                         default: Preferred
                         description: |-
-                          How the brokers of one group, the name servers, or the console pods are spread across zones.
-                          With Preferred (the default), they are spread as far as the nodes have capacity. With
-                          Required, they must be spread evenly across at least two zones, and a pod stays pending if
-                          that is not possible. A change causes a rolling restart.
+                          How related pods are spread across zones. Related pods are the brokers of one group, the
+                          name servers, or the console pods. With Preferred (the default), they are spread as evenly
+                          as node capacity allows. With Required, they must be spread evenly across at least two
+                          zones, and a pod stays pending if that is not possible. A change causes a rolling restart.
                         enum:
                         - Preferred
                         - Required
@@ -2582,7 +2587,7 @@ spec:
                   replicas:
                     description: |-
                       The number of name servers. Changing it does not restart the brokers. Default: 1 in mode
-                      single-master, 3 with broker.failover, and 2 otherwise.
+                      single-master, 3 with `broker.failover`, and 2 otherwise.
                     format: int32
                     maximum: 9.0
                     minimum: 1.0
@@ -2693,9 +2698,9 @@ spec:
                     type: array
                   egress:
                     description: |-
-                      Restricts the pods' outgoing connections to DNS and to the other pods of the cluster. Set
-                      `egress: {}` to enable this restriction. You need this field in a namespace that denies
-                      egress by default. Default: the policy does not cover egress.
+                      Restricts outgoing connections, so that the pods can reach only DNS and the other pods of
+                      the cluster. Set `egress: {}` to enable this restriction. You need this field in a namespace
+                      that denies egress by default. Default: the policy does not cover egress.
                     properties:
                       additionalRules:
                         description: |-
@@ -2750,14 +2755,15 @@ spec:
                   authentication:
                     description: |-
                       Enables users and permissions. Set `authentication: {}` to use the default settings. The
-                      Secret NAME-rocketmq-admin, where NAME is the name of the RocketCluster, holds the first
-                      user, who has all permissions. Default: every client has full access.
+                      first user has all permissions, and is stored in the Secret NAME-rocketmq-admin, where NAME
+                      is the name of the RocketCluster. Default: every client has full access.
                     properties:
                       mode:
                         default: Enforcing
                         description: |-
                           With Enforcing (the default), brokers reject requests that are not authenticated or that
-                          lack the required permission. With Permissive, users exist, but no request is rejected yet.
+                          lack the required permission. With Permissive, users are created, but brokers do not reject
+                          such requests yet.
                         enum:
                         - Permissive
                         - Enforcing
@@ -2773,8 +2779,8 @@ spec:
                       generation:
                         default: 1
                         description: |-
-                          Increase this number to start a renewal. Setting an earlier number returns to the password
-                          of that generation.
+                          Increase this number to start a renewal. If you set an earlier number, the brokers return to
+                          the password of that generation.
                         format: int32
                         maximum: 1000.0
                         minimum: 1.0
@@ -2810,8 +2816,8 @@ spec:
                   tls:
                     description: |-
                       Enables TLS for clients and between the servers. Set `tls: {}` to use the default settings.
-                      Default: the servers accept plaintext, and also TLS with certificates that clients cannot
-                      verify.
+                      Default: the servers accept both plaintext and TLS, but clients cannot verify the servers'
+                      certificates.
                     properties:
                       mode:
                         default: Enforcing
@@ -2826,8 +2832,8 @@ spec:
                       requireClientCertificates:
                         default: false
                         description: |-
-                          If true, clients must present a certificate from the same CA as the servers' certificate.
-                          This takes effect only in mode Enforcing.
+                          If true, clients must present a certificate from the CA that issued the servers'
+                          certificate. This takes effect only in mode Enforcing.
                         type: boolean
                       secretRef:
                         description: |-
@@ -2896,7 +2902,7 @@ spec:
                           type: integer
                         perUser:
                           description: |-
-                            Limits for each user of the tenant, which each broker enforces separately. The quota of a
+                            Limits for each user of the tenant. Each broker enforces them separately. The quota of a
                             RocketUser can lower these limits, but cannot raise them.
                           properties:
                             bytesInPerSecond:
@@ -2935,7 +2941,9 @@ spec:
                           x-kubernetes-map-type: atomic
                         queues:
                           default: 1000
-                          description: The maximum sum of `queues` over all topics of the tenant.
+                          description: |-
+                            The maximum total number of queues, calculated by adding up the `queues` fields of the
+                            tenant's topics.
                           format: int32
                           minimum: 0.0
                           type: integer
@@ -2974,7 +2982,7 @@ spec:
                   policy: Automatic
                 description: |-
                   Controls when this cluster adopts the pod settings and default images of a new operator
-                  version. Changes that you make to this spec are applied immediately.
+                  version. These settings do not delay your own changes to the cluster's spec.
                 properties:
                   maintenanceWindows:
                     description: |-
@@ -3028,8 +3036,8 @@ spec:
                   policy:
                     default: Automatic
                     description: |-
-                      What starts an update. With Automatic (the default), the operator updates one cluster at a
-                      time, ordered by namespace and name. With Manual, the cluster is updated only when you set
+                      Sets how an update starts. With Automatic (the default), the operator updates one cluster at
+                      a time, ordered by namespace and name. With Manual, the cluster is updated only when you set
                       its annotation `rocketcluster.io/update-to` to the new version.
                     enum:
                     - Automatic
@@ -3039,7 +3047,7 @@ spec:
                     description: |-
                       If true, the operator rolls out a new image without first pulling and running it in a test
                       pod. Use this if, for example, a resource quota leaves no room for the test pod. The setting
-                      also applies to changes of spec.image.
+                      also applies to changes of `spec.image`.
                     type: boolean
                 type: object
             required:
@@ -3087,7 +3095,7 @@ spec:
               appliedSpecHash:
                 description: |-
                   A hash of the last spec that the operator applied completely. The hash does not include
-                  spec.paused.
+                  `spec.paused`.
                 type: string
               brokerGroups:
                 description: >-
@@ -3103,7 +3111,7 @@ spec:
                     inSyncSet:
                       description: |-
                         The pods that can become master without losing messages, including the current master. It is
-                        set only with failover, and only for groups that are listed in status.brokers.
+                        set only with failover, and only for groups that are listed in `status.brokers`.
                       items:
                         type: string
                       maxItems: 9
@@ -3112,7 +3120,7 @@ spec:
                     lastElection:
                       description: |-
                         The group's last election. It is set only with failover, and only for groups that are listed
-                        in status.brokers.
+                        in `status.brokers`.
                       properties:
                         elected:
                           description: The pod that was elected.
@@ -3172,13 +3180,13 @@ spec:
               brokerVolumeSize:
                 description: |-
                   The size of the largest broker volume, excluding pools that set their own size. You cannot
-                  set spec.broker.storage.size below this value.
+                  set `spec.broker.storage.size` below this value.
                 maxLength: 24
                 type: string
               brokers:
                 description: |-
-                  One entry for each broker, up to 200 entries. In a larger cluster, whole groups are omitted,
-                  starting with the groups whose brokers are all ready and up to date.
+                  One entry for each broker, up to 200 entries. In a larger cluster, whole groups are omitted.
+                  Groups whose brokers are all ready and up to date are omitted first.
                 items:
                   description: One broker.
                   properties:
@@ -3323,12 +3331,12 @@ spec:
                 type: object
               inSyncBrokers:
                 description: |-
-                  The number of brokers that have caught up with their master, including the masters
-                  themselves. It is reported only for groups with more than one broker.
+                  The number of masters, plus the number of brokers that have caught up with their master. It
+                  is reported only if groups have more than one broker.
                 format: int32
                 type: integer
               listeners:
-                description: The addresses of each listener in spec.listeners.
+                description: The addresses of each listener in `spec.listeners`.
                 items:
                   description: Where the clients of a listener connect.
                   properties:
@@ -3351,13 +3359,13 @@ spec:
                 x-kubernetes-list-type: map
               migration:
                 description: |-
-                  The migration progress of each broker group, while bootstrap.migration is set. If there are
-                  more than 100 groups, the groups that have already taken over are omitted first.
+                  The migration progress of each broker group, while `bootstrap.migration` is set. If there
+                  are more than 100 groups, the groups that have already taken over are omitted first.
                 items:
                   description: The migration progress of one broker group.
                   properties:
                     message:
-                      description: What the step is waiting for.
+                      description: Describes what the step is waiting for.
                       type: string
                     name:
                       description: The broker name of the group.
@@ -3382,7 +3390,7 @@ spec:
                 x-kubernetes-list-type: map
               nameServerVolumeSize:
                 description: |-
-                  The size of the largest name server volume. You cannot set spec.nameServer.storage.size
+                  The size of the largest name server volume. You cannot set `spec.nameServer.storage.size`
                   below this value.
                 maxLength: 24
                 type: string
@@ -3465,12 +3473,12 @@ spec:
                 format: int32
                 type: integer
               restoreDrill:
-                description: The results of the latest restore drills, if broker.backup.drill is set.
+                description: The results of the latest restore drills, if `broker.backup.drill` is set.
                 properties:
                   durationSeconds:
                     description: |-
-                      The duration of the slowest of the brokers' latest drills, from the first download to the
-                      last check.
+                      How long the latest drill took on the slowest broker, from the first download to the last
+                      check.
                     format: int64
                     type: integer
                   message:
@@ -3481,8 +3489,8 @@ spec:
                     type: boolean
                   time:
                     description: |-
-                      The earliest time at which any broker's latest drill ended. In other words, every broker has
-                      finished a drill at or after this time.
+                      Every broker has finished a drill at or after this time. It is the oldest end time among the
+                      brokers' latest drills.
                     format: date-time
                     type: string
                 required:
@@ -3494,7 +3502,7 @@ spec:
               restored:
                 description: |-
                   Whether all brokers have started since the cluster was restored from a backup. Once this is
-                  true, an empty volume is never restored from bootstrap.restore again.
+                  true, an empty volume is never restored from `bootstrap.restore` again.
                 type: boolean
               restoredAt:
                 description: The last time that a broker was restored from a backup.
@@ -3507,7 +3515,7 @@ spec:
                     description: The broker name of the group that is being removed.
                     type: string
                   message:
-                    description: What the step is waiting for.
+                    description: Describes what the step is waiting for.
                     type: string
                   messages:
                     description: |-
@@ -3517,7 +3525,7 @@ spec:
                     type: integer
                   progressed:
                     description: |-
-                      The time of the last progress, which is when the step started or when `messages` last
+                      When the removal last made progress, that is, when the step started or `messages` last
                       decreased.
                     format: date-time
                     type: string
@@ -3536,8 +3544,8 @@ spec:
                 type: object
               selector:
                 description: |-
-                  The label selector of the scale subresource. It selects the first broker of each group that
-                  spec.broker.groups controls.
+                  The label selector of the scale subresource. For each group that is counted in
+                  `spec.broker.groups`, it selects the first broker.
                 type: string
               upToDateBrokers:
                 description: The number of brokers that run with the requested settings.
@@ -3545,15 +3553,15 @@ spec:
                 type: integer
               version:
                 description: |-
-                  The oldest operator version whose pod settings and default images the cluster still uses.
-                  While it differs from operatorVersion, the UpdatePending condition explains what the update
-                  is waiting for.
+                  The operator version whose pod settings and default images the cluster uses. During an
+                  update, this is an older version that is still in use. While this version differs from
+                  `operatorVersion`, the UpdatePending condition explains what the update is waiting for.
                 type: string
               waiting:
                 description: |-
-                  What the cluster is waiting for, and since when. The list holds at most 100 entries. If
-                  there are more, entries for pods that are not running are kept first, and then the oldest
-                  ones.
+                  Lists what the cluster is waiting for, and since when. The list holds at most 100 entries.
+                  If there are more, entries for pods that are not running have priority, followed by the
+                  oldest entries.
                 items:
                   description: |-
                     Something that the cluster is waiting for. If it takes longer than five minutes, the condition

@@ -68,7 +68,7 @@ spec:
               clusterRef:
                 description: |-
                   The RocketCluster in which the user is created. The cluster must have
-                  spec.security.authentication set. The reference cannot be changed.
+                  `spec.security.authentication` set. The reference cannot be changed.
                 properties:
                   name:
                     description: The name of the RocketCluster.
@@ -77,8 +77,8 @@ spec:
                     type: string
                   namespace:
                     description: |-
-                      The namespace of the RocketCluster. To use a cluster in another namespace, that cluster must
-                      list this resource's namespace in spec.tenants. Default: the namespace of this resource.
+                      The namespace of the RocketCluster. A cluster in another namespace must list this resource's
+                      namespace in `spec.tenants`. Default: the namespace of this resource.
                     maxLength: 63
                     minLength: 1
                     pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
@@ -88,8 +88,8 @@ spec:
                 type: object
               consume:
                 description: |-
-                  The topics that the user may consume, using one of the groups in consumerGroups. A name that
-                  ends with `*` matches all topics with that prefix.
+                  The topics that the user may consume, using one of the groups in `consumerGroups`. A name
+                  that ends with `*` matches all topics with that prefix.
                 items:
                   maxLength: 255
                   minLength: 1
@@ -110,9 +110,9 @@ spec:
                 type: array
               passwordRenewal:
                 description: |-
-                  Renews the user's password, while the old password stays valid for an overlap period. The
-                  new password comes with a new username of the form NAME@GENERATION, which is also written to
-                  the Secret.
+                  Renews the user's password. The old password stays valid for an overlap period. The new
+                  password comes with a new username of the form NAME@GENERATION, which is also written to the
+                  Secret.
                 properties:
                   generation:
                     default: 1
@@ -159,8 +159,8 @@ spec:
                 type: object
               permissions:
                 description: |-
-                  Additional permissions, with one entry for each resource. An entry replaces what publish,
-                  consume and consumerGroups grant for the same resource.
+                  Additional permissions, with one entry for each resource. An entry overrides the permissions
+                  that the fields `publish`, `consume` and `consumerGroups` grant for the same resource.
                 items:
                   description: A permission of a user.
                   properties:
@@ -273,7 +273,7 @@ spec:
                 description: If true, the user has all permissions.
                 type: boolean
               user:
-                description: "The name of the user in RocketMQ. It cannot be changed. Default: metadata.name."
+                description: "The name of the user in RocketMQ. It cannot be changed. Default: `metadata.name`."
                 maxLength: 253
                 minLength: 1
                 pattern: ^[a-zA-Z0-9._-]+$
@@ -336,8 +336,8 @@ spec:
                 x-kubernetes-list-type: map
               credentials:
                 description: |-
-                  The user's accounts on the brokers, as of the last time that the user was ready. A user has
-                  two accounts during a password renewal.
+                  The user's accounts on the brokers, as recorded when this RocketUser was last ready. A user
+                  has two accounts during a password renewal.
                 properties:
                   previousUsername:
                     description: |-
