@@ -96,7 +96,7 @@ impl QueueReader {
 /// member. The three fields provide the keys for these three kinds of crossing.
 #[derive(Clone, Debug)]
 pub struct ConsumerIdentity {
-    /// The reader that stands for the consumer's whole group in the requested queue.
+    /// The key for the crossings of the whole group: the consumer group, the topic and the queue id.
     pub group: QueueReader,
     /// The socket address of the client, which identifies its connection. For a forwarded request,
     /// this is still the address of the original client.

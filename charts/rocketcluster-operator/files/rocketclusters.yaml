@@ -1022,7 +1022,7 @@ spec:
                     x-kubernetes-list-type: map
                   rebalanceTopics:
                     description: |-
-                      The ordered topics to extend to newly added broker groups. By default, an ordered topic
+                      The ordered topics that also get queues on new broker groups. By default, an ordered topic
                       stays on its current groups, because adding queues moves keys to different queues. Messages
                       with the same key can then briefly arrive out of order.
                     items:

@@ -210,8 +210,8 @@ fn consumption_state(
         } else if failed_copies.is_complete {
             State::ConsumedAfterRetry
         } else {
-            // The retry is committed, but it may have failed too. The search was incomplete, so it
-            // may have missed the copy that such a failure leaves.
+            // A consumer commits a retry even if the retry fails. A failure leaves another copy,
+            // but the incomplete search may have missed that copy. So the outcome is unknown.
             State::Committed
         };
         let location = MessageCopyLocation {

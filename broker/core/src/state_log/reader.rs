@@ -476,8 +476,8 @@ impl StateLog {
     }
 
     /// Replaces the list of known topic deletions with the list from a snapshot, and applies the
-    /// deletions that were not known before. `is_log_newer` says whether the snapshot also replaces
-    /// the consumer offsets.
+    /// deletions that were not known before. If the log is newer than this broker's consumer offsets
+    /// (`is_log_newer`), also removes the offsets of the newly deleted topics.
     fn replace_topic_deletions(
         &self,
         inner: &mut StateLogInner,

@@ -341,7 +341,7 @@ pub struct BrokerSpec {
     /// the exceptions.
     #[serde(default)]
     pub scale_in: ScaleInSpec,
-    /// The ordered topics to extend to newly added broker groups. By default, an ordered topic
+    /// The ordered topics that also get queues on new broker groups. By default, an ordered topic
     /// stays on its current groups, because adding queues moves keys to different queues. Messages
     /// with the same key can then briefly arrive out of order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
