@@ -632,7 +632,7 @@ impl ConsumeQueueStore {
             .disk
             .read_at(&file, &mut bytes, position - file_start)?;
         let (units, _) = bytes[..read_len].as_chunks::<UNIT>();
-        out.extend(units.iter().filter_map(|unit| CqUnit::decode(unit)));
+        out.extend(units.iter().map(CqUnit::decode));
         Ok(())
     }
 

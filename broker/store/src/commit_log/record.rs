@@ -198,7 +198,7 @@ impl CommitLogRecordLayout {
     }
 
     /// Whether the record matches both of its checksums.
-    #[inline]
+    #[inline(always)]
     fn is_intact(&self, bytes: &[u8]) -> bool {
         const BODY_CRC_AT: usize = 8;
 
@@ -212,7 +212,7 @@ impl CommitLogRecordLayout {
 /// holds those after the body, in one or more pieces.
 ///
 /// The body's length is not included. It follows from the record's size and the length of `tail`.
-#[inline]
+#[inline(always)]
 pub(crate) fn header_checksum(header: &[u8], tail: &[&[u8]]) -> [u8; 4] {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&header[..checksum_range(header.len()).start]);

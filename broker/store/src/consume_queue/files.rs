@@ -169,11 +169,7 @@ impl ConsumeQueueStore {
         };
 
         let n = self.disk.read_at(&file, &mut bytes, position - base)?;
-        Ok(if n == UNIT {
-            CqUnit::decode(&bytes)
-        } else {
-            None
-        })
+        Ok((n == UNIT).then(|| CqUnit::decode(&bytes)))
     }
 
     /// First offset of the file after the one that holds `offset` (upstream `rollNextFile`).

@@ -36,12 +36,12 @@ impl CqUnit {
         bytes
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
-        Some(Self {
-            phy_offset: record::i64_at(bytes, 0)?,
-            size: record::i32_at(bytes, 8)?,
-            tags_code: record::i64_at(bytes, 12)?,
-        })
+    pub(crate) fn decode(bytes: &[u8; UNIT]) -> Self {
+        Self {
+            phy_offset: i64::from_be_bytes(std::array::from_fn(|index| bytes[index])),
+            size: i32::from_be_bytes(std::array::from_fn(|index| bytes[8 + index])),
+            tags_code: i64::from_be_bytes(std::array::from_fn(|index| bytes[12 + index])),
+        }
     }
 
     /// Whether this entry has been written, either as a real unit or as a filler. False for the
