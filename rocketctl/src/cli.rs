@@ -57,7 +57,7 @@ enum Command {
     },
     /// Convert rocketmq-operator, KubeBlocks or StatefulSet manifests to a RocketCluster
     Convert(ConvertArgs),
-    /// Verify or compare the stores of stopped brokers, or convert an Apache RocketMQ DLedger store
+    /// Verify or compare the stores of stopped brokers, or convert a Java DLedger store
     #[command(subcommand)]
     Store(crate::store::StoreCommand),
     /// Send messages

@@ -69,8 +69,7 @@ impl AddressResolver<'_> {
         let configured_host = listener.host_of(service_name, is_name_server);
         let node_ip = || self.observed.pod(pod?)?.node_ip.clone();
 
-        // This is the listener's own Service, which exposes the internal Service.
-        let service = self.service(service_name);
+        let listener_service = self.service(service_name);
 
         match listener.r#type {
             // A pod that was created before this listener was added opens the listener's ports only
@@ -85,19 +84,19 @@ impl AddressResolver<'_> {
             // Wait until the Service really has the node port. If Kubernetes has rejected the port,
             // the port may belong to some other Service.
             ListenerType::NodePort => {
-                let mut ports = service?.spec.as_ref()?.ports.iter().flatten();
+                let mut ports = listener_service?.spec.as_ref()?.ports.iter().flatten();
                 if !ports.any(|service_port| service_port.node_port == Some(port)) {
                     return None;
                 }
                 configured_host.or_else(node_ip)
             }
             ListenerType::LoadBalancer => {
-                let balancer = service?.status.as_ref()?.load_balancer.as_ref()?;
+                let balancer = listener_service?.status.as_ref()?.load_balancer.as_ref()?;
                 let ingress = balancer.ingress.as_ref()?.first()?;
                 configured_host.or_else(|| ingress.ip.clone().or_else(|| ingress.hostname.clone()))
             }
             ListenerType::ClusterIP => {
-                configured_host.or(service?.spec.as_ref()?.cluster_ip.clone())
+                configured_host.or(listener_service?.spec.as_ref()?.cluster_ip.clone())
             }
         }
     }
