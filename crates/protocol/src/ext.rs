@@ -56,26 +56,24 @@ impl de::Error for CustomHeaderError {
 
 /// Parses a decimal number. A sign and surrounding spaces are allowed, and a fraction is cut off.
 pub(crate) fn parse_int(text: &[u8]) -> Option<i64> {
-    let digits = match text {
-        [b'-', digits @ ..] => digits,
-        digits => digits,
+    let number = match text {
+        [b'-', digits @ ..] => parse_unsigned(digits).map(|value| -value),
+        digits => parse_unsigned(digits),
     };
+    number.or_else(|| parse_lenient_int(text))
+}
+
+/// Parses a number that consists of 1 to 18 digits. Such a number cannot overflow an `i64`.
+#[inline]
+pub(crate) fn parse_unsigned(digits: &[u8]) -> Option<i64> {
     if digits.is_empty() || digits.len() > 18 {
-        return parse_lenient_int(text);
+        return None;
     }
 
-    // A number with at most 18 digits cannot overflow an `i64`.
-    let mut value = 0i64;
-    for byte in digits {
+    digits.iter().try_fold(0, |value, byte| {
         let digit = byte.wrapping_sub(b'0');
-        if digit > 9 {
-            return parse_lenient_int(text);
-        }
-        value = value * 10 + i64::from(digit);
-    }
-
-    let is_negative = text.len() != digits.len();
-    Some(if is_negative { -value } else { value })
+        (digit <= 9).then(|| value * 10 + i64::from(digit))
+    })
 }
 
 /// The slow path of [`parse_int`], for anything but a short run of digits.

@@ -465,14 +465,19 @@ pub(crate) const STORE_TIMESTAMP_HEAD: usize = 76;
 
 /// Java's `String.hashCode`, continued from `seed`.
 pub(crate) fn java_hash(seed: i32, text: &str) -> i32 {
-    if text.is_ascii() {
-        return text
-            .bytes()
-            .fold(seed, |h, b| h.wrapping_mul(31).wrapping_add(i32::from(b)));
+    let step = |hash: i32, unit: u16| hash.wrapping_mul(31).wrapping_add(i32::from(unit));
+    if !text.is_ascii() {
+        return text.encode_utf16().fold(seed, step);
     }
-    text.encode_utf16().fold(seed, |h, unit| {
-        h.wrapping_mul(31).wrapping_add(i32::from(unit))
-    })
+
+    // Take four bytes at a time, which needs fewer multiplications.
+    let (chunks, rest) = text.as_bytes().as_chunks::<4>();
+    let hash = chunks.iter().fold(seed, |hash, chunk| {
+        let [a, b, c, d] = chunk.map(i32::from);
+        let chunk_hash = a * 31_i32.pow(3) + b * 31_i32.pow(2) + c * 31 + d;
+        hash.wrapping_mul(31_i32.pow(4)).wrapping_add(chunk_hash)
+    });
+    rest.iter().map(|byte| u16::from(*byte)).fold(hash, step)
 }
 
 /// Hash of an index key. `topic_prefix` is the hash of `topic#`.
@@ -586,6 +591,7 @@ mod tests {
     #[test]
     fn hashes_match_java_hash_code() {
         assert_eq!(java_hash(0, "TagA"), 2_598_919);
+        assert_eq!(java_hash(0, "polygenelubricants"), i32::MIN);
         assert_eq!(java_hash(0, "Aa"), java_hash(0, "BB"));
         assert_eq!(java_hash(0, "中文"), 646_394);
         assert_eq!(

@@ -9,7 +9,7 @@ use std::num::NonZeroU32;
 
 use super::send::{SendHeader, short_field_name, uses_short_field_names};
 use super::{HeaderTextSpan, RemotingHeaderView, is_quoted};
-use crate::ext::parse_int;
+use crate::ext::parse_unsigned;
 use crate::message::{NAME_VALUE_SEPARATOR, PROPERTY_SEPARATOR};
 use crate::request_code;
 use crate::text::EscapedHeaderText;
@@ -136,8 +136,8 @@ impl CachedSendHeader {
         // digits. So check that both consist only of digits here.
         let queue_id = spans.queue_id?;
         let born_timestamp = spans.born_timestamp?;
-        parse_digits(header, queue_id)?;
-        parse_digits(header, born_timestamp)?;
+        parse_unsigned(&header[queue_id.range()])?;
+        parse_unsigned(&header[born_timestamp.range()])?;
 
         // Unescape the properties once, and find the values in them that differ between messages.
         let mut properties = Vec::new();
@@ -219,8 +219,9 @@ impl CachedSendHeader {
             return None;
         }
 
-        let queue_id = i32::try_from(parse_digits(header, self.queue_id)?).ok()?;
-        Some((queue_id, parse_digits(header, self.born_timestamp)?))
+        let queue_id = i32::try_from(parse_unsigned(&header[self.queue_id.range()])?).ok()?;
+        let born_timestamp = parse_unsigned(&header[self.born_timestamp.range()])?;
+        Some((queue_id, born_timestamp))
     }
 
     /// The cache hit for `header`, with the values that [`Self::match_header`] has read from it.
@@ -284,15 +285,6 @@ fn is_plain(bytes: &[u8]) -> bool {
         special_bits | u8::from(is_unprintable) | u8::from(byte == b'"') | u8::from(byte == b'\\')
     });
     special_bits == 0
-}
-
-/// Parses the value at `span`, if it consists only of digits.
-fn parse_digits(header: &[u8], span: HeaderTextSpan) -> Option<i64> {
-    let text = &header[span.range()];
-    if text.is_empty() || !text.iter().all(u8::is_ascii_digit) {
-        return None;
-    }
-    parse_int(text)
 }
 
 /// Finds the values of [`VARIABLE_PROPERTIES`] in a JSON header. These are the properties that
