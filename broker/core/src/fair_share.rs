@@ -59,8 +59,8 @@ impl MemoryPart {
 }
 
 /// Upper bounds on how much one user may hold of each shared resource. The bounds are derived from
-/// the process's memory limit. Those on connections, waiting requests and transactions apply only
-/// to ordinary users.
+/// the process's memory limit. The bounds on connections, waiting requests and transactions apply
+/// only to ordinary users.
 ///
 /// All bounds are `usize::MAX` if the process has no memory limit. An explicit setting also lifts a
 /// bound: for example, `connections` is `usize::MAX` if `maxConnections` differs from its default.

@@ -776,8 +776,8 @@ async fn charge_new_locks(
     }
 
     // While this request waits for the quota, its consumer may time out and repeat it, and the
-    // repeated request may obtain the same locks first. Those locks are then no longer new. So
-    // `new_lock_bytes` computes the size of the new locks afresh on each call.
+    // repeated request may obtain the same locks first. This request then no longer adds them, so
+    // `new_lock_bytes` computes the size of the new locks again on each call.
     let _turn = wait_for_retry_quota(broker, principal, || new_lock_bytes() > 0).await;
     quota.charge_retry(new_lock_bytes(), clock.monotonic());
 }
