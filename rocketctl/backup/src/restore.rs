@@ -568,17 +568,14 @@ async fn finalize_log(
     let metadata_end = metadata_backup.end_phy_offset;
     let is_dledger = log.dledger;
 
-    let task = tokio::task::spawn_blocking(move || {
+    let task = blocking(move || {
         if is_dledger {
             store::init_dledger_group(&directory, segment_size, log_end, at_ms, metadata_end)
         } else {
             store::truncate_log(&directory, segment_size, log_end, at_ms)
         }
     });
-    match task.await {
-        Ok(end) => Ok(end?),
-        Err(error) => std::panic::resume_unwind(error.into_panic()),
-    }
+    Ok(task.await?)
 }
 
 /// The names in a directory, except for the staging directory of an unfinished restore.
@@ -651,7 +648,7 @@ async fn download_part(
     let segment_size = manifest.segment_size;
     let offset_in_file = part.start_phy_offset - segment_start;
 
-    let task = tokio::task::spawn_blocking(move || {
+    let task = blocking(move || {
         let mut options = OpenOptions::new();
         let file = options
             .write(true)
@@ -667,10 +664,7 @@ async fn download_part(
             .map_err(BackupError::io("write", &path))
     });
 
-    match task.await {
-        Ok(result) => result?,
-        Err(error) => std::panic::resume_unwind(error.into_panic()),
-    }
+    task.await?;
     Ok(part.object.length)
 }
 

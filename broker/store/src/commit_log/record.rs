@@ -290,7 +290,7 @@ pub(crate) fn clear_header_checksum(record: &mut [u8]) {
 /// [`StoredRecord::parse`] with its CRC check, but is faster.
 pub(crate) fn is_valid(bytes: &[u8], position: u64) -> bool {
     let is_text = |bytes: &[u8]| bytes.is_ascii() || std::str::from_utf8(bytes).is_ok();
-    intact_topic(bytes, position).is_some_and(is_text)
+    is_intact_with_topic(bytes, position, is_text)
 }
 
 /// Whether `bytes` are exactly one valid record for this position, and name this queue in their
@@ -298,20 +298,17 @@ pub(crate) fn is_valid(bytes: &[u8], position: u64) -> bool {
 #[inline]
 pub(crate) fn is_valid_in_queue(bytes: &[u8], position: u64, topic: &str, queue_id: i32) -> bool {
     i32_at(bytes, QUEUE_ID_AT) == Some(queue_id)
-        && intact_topic(bytes, position) == Some(topic.as_bytes())
+        && is_intact_with_topic(bytes, position, |stored| stored == topic.as_bytes())
 }
 
-/// Returns the topic if `bytes` are exactly one record for this position that matches its
-/// checksums.
+/// Whether `bytes` are exactly one record for this position, with an accepted topic, and match
+/// their checksums. The checksums are computed last.
 #[inline]
-fn intact_topic(bytes: &[u8], position: u64) -> Option<&[u8]> {
-    let is_at_position = i64_at(bytes, PHY_OFFSET_AT)? as u64 == position;
-    if !is_at_position || peek(bytes) != (PeekResult::Record { size: bytes.len() }) {
-        return None;
-    }
-
-    let layout = CommitLogRecordLayout::of(bytes)?;
-    layout.is_intact(bytes).then(|| &bytes[layout.topic])
+fn is_intact_with_topic(bytes: &[u8], position: u64, accepts: impl FnOnce(&[u8]) -> bool) -> bool {
+    i64_at(bytes, PHY_OFFSET_AT) == Some(position.cast_signed())
+        && peek(bytes) == PeekResult::Record { size: bytes.len() }
+        && CommitLogRecordLayout::of(bytes)
+            .is_some_and(|layout| accepts(&bytes[layout.topic.clone()]) && layout.is_intact(bytes))
 }
 
 /// Whether the lengths inside the record that `bytes` consist of add up to the length of `bytes`.
