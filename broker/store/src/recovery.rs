@@ -120,6 +120,20 @@ fn known_min_end(
         .max(synced_by_limit))
 }
 
+/// Returns the position up to which a Raft log has no torn write.
+fn known_frames_end(
+    saved_offsets: Option<&CrashRecoveryCheckpoint>,
+    previous_stop: PreviousStop,
+) -> u64 {
+    // A restore also syncs the whole log, and counts as a clean stop.
+    if previous_stop.was_clean {
+        return u64::MAX;
+    }
+
+    let synced_by_offsets = saved_offsets.map_or(0, |offsets| offsets.dispatch_synced_phy_offset);
+    previous_stop.flushed_offset.max(synced_by_offsets)
+}
+
 /// Returns the end of the records that this broker has written to the file that begins at `start`.
 /// Call this only if the log has no torn write, as after a clean stop or a restore.
 ///
@@ -345,6 +359,28 @@ fn has_synced_part(
     }
 }
 
+/// Whether the last record that the saved offsets name is in the log, but is corrupted. The offsets
+/// then still describe this log, and the record is repaired when it is read.
+fn is_last_record_corrupted(
+    log: &CommitLogSegments,
+    offsets: &CrashRecoveryCheckpoint,
+) -> Result<bool, StoreError> {
+    // A record that was not synced may be torn instead.
+    let record = offsets.last_record_phy_offset..offsets.dispatched_phy_offset;
+    let synced_end = log.known_min_end().max(log.known_frames_end());
+    if record.is_empty() || record.end > synced_end || !log.has_file_for(record.start) {
+        return Ok(false);
+    }
+
+    let is_same_log =
+        identity::has_fingerprint(log, record.start, offsets.last_record_fingerprint)?
+            || has_synced_part(log, offsets)?;
+    Ok(is_same_log
+        && log
+            .is_corrupted(record)
+            .map_err(|e| StoreError::io("read", log.dir(), e))?)
+}
+
 /// Position of the first record in the segment that starts at `base`. In a plain log, that is
 /// `base` itself. In a Raft log, this skips frame headers and frames without records, and returns
 /// `None` if no frame with records follows.
@@ -387,8 +423,10 @@ pub(crate) fn recover(
 
     // Invalid bytes normally mark the end of the log. But invalid bytes before a position that the
     // log is known to have reached are only damage, and the scan must skip them. So find such a
-    // position. This is not done for a Raft log.
-    if config.raft_log.is_none() {
+    // position.
+    if config.raft_log.is_some() {
+        log.set_known_frames_end(known_frames_end(saved_offsets.as_ref(), previous_stop));
+    } else {
         let min_end = known_min_end(
             log,
             config,
@@ -429,6 +467,7 @@ pub(crate) fn recover(
     // Replay the rest of the log. The replay finds the end of the log, and everything after that
     // end is removed.
     let replay = recovery.replay_log(&plan)?;
+    log.set_known_frames_end(log.known_frames_end().min(replay.confirm_offset));
     recovery.truncate_after(&replay, &inputs)?;
     recovery.finish(&inputs, &plan, &replay)
 }
@@ -471,7 +510,8 @@ struct ReplayOutcome {
 #[derive(Clone, Copy)]
 struct LastRecord {
     phy_offset: u64,
-    store_timestamp: i64,
+    /// `None` if the record's header is corrupted.
+    store_timestamp: Option<i64>,
 }
 
 impl Recovery<'_> {
@@ -694,7 +734,7 @@ impl Recovery<'_> {
 
                 last_dispatched_record = Some(LastRecord {
                     phy_offset: position,
-                    store_timestamp: record.store_timestamp,
+                    store_timestamp: Some(record.store_timestamp),
                 });
                 self.replay_record(plan, position, record)
             },
@@ -803,12 +843,10 @@ impl Recovery<'_> {
         self.log
             .read(phy_offset, &mut head)
             .map_err(|e| StoreError::io("read", self.log.dir(), e))?;
-        Ok(
-            record::store_timestamp(&head).map(|store_timestamp| LastRecord {
-                phy_offset,
-                store_timestamp,
-            }),
-        )
+        Ok(Some(LastRecord {
+            phy_offset,
+            store_timestamp: record::store_timestamp(&head),
+        }))
     }
 
     /// Completes the recovery after the *replay*, which has scanned the log and has *dispatched*
@@ -864,7 +902,7 @@ impl Recovery<'_> {
             last_record_phy_offset: last_record.map(|record| record.phy_offset),
             last_store_timestamp: replay
                 .last_store_timestamp
-                .or(last_record.map(|record| record.store_timestamp)),
+                .or(last_record.and_then(|record| record.store_timestamp)),
             scanned_record_count: replay.record_count,
             dispatch_synced_phy_offset: synced_end.min(replay.confirm_offset),
             queue_table_end_phy_offset: queue_table_end.min(replay.confirm_offset),
@@ -983,7 +1021,15 @@ fn gather_inputs(
 
     // Unsynced data can be lost only if the machine went down while the store was open.
     let is_unsynced_data_intact = was_clean_shutdown || is_same_boot(&saved_offsets.os_boot_id);
-    if offsets_are_valid(log, &saved_offsets)? {
+
+    // A corrupted last record is kept only if the replay begins after it, because a replay would
+    // end the log at that record.
+    let are_queues_complete = inputs.queue_count >= saved_offsets.queue_count
+        && (is_unsynced_data_intact
+            || saved_offsets.dispatched_phy_offset <= saved_offsets.dispatch_synced_phy_offset);
+    if offsets_are_valid(log, &saved_offsets)?
+        || (are_queues_complete && is_last_record_corrupted(log, &saved_offsets)?)
+    {
         inputs.is_checkpointed_data_intact = is_unsynced_data_intact;
         inputs.matching_saved_offsets = Some(saved_offsets);
         return Ok(inputs);

@@ -156,6 +156,23 @@ fn next_after_corruption(
     Ok(None)
 }
 
+/// Whether the frame in `bytes` consists of records with intact headers, of which at least one has a
+/// corrupted body.
+#[cold]
+fn has_only_corrupted_bodies(frame: &RaftFrameHeader, bytes: &[u8]) -> bool {
+    let mut rest = &bytes[FRAME_HEADER..];
+    let mut has_corrupted_body = false;
+
+    while let PeekResult::Record { size } = record::peek(rest)
+        && let Some((record, next)) = rest.split_at_checked(size)
+        && HeaderCheck::of(record) == HeaderCheck::Intact
+    {
+        has_corrupted_body |= !record::is_valid(record, frame.end() - rest.len() as u64);
+        rest = next;
+    }
+    frame.kind == RaftFrameHeader::RECORDS && has_corrupted_body && rest.is_empty()
+}
+
 /// Lists a corrupted range for repair, with one entry for each file.
 fn list_corruption(log: &CommitLogSegments, mut range: Range<u64>) {
     while !range.is_empty()
@@ -177,6 +194,9 @@ struct CommitLogScanBuffer<'a> {
 
 impl CommitLogScanBuffer<'_> {
     /// Returns the frame at `position` if it is complete and its body has the right CRC.
+    ///
+    /// Also returns a frame that cannot be torn, if only the bodies of its records are corrupted.
+    /// These records can be repaired, or be replaced by fillers.
     fn frame(
         &mut self,
         position: u64,
@@ -190,8 +210,14 @@ impl CommitLogScanBuffer<'_> {
         else {
             return Ok(None);
         };
-        let bytes = self.get(position, frame.frame_len as usize)?;
-        Ok(bytes.filter(|b| frame.verify(b)).map(|_| frame))
+        let is_complete = frame.end() <= self.log.known_frames_end();
+        let Some(bytes) = self.get(position, frame.frame_len as usize)? else {
+            return Ok(None);
+        };
+
+        let is_usable =
+            frame.verify(bytes) || (is_complete && has_only_corrupted_bodies(&frame, bytes));
+        Ok(is_usable.then_some(frame))
     }
 
     /// Returns the parsed record of `size` bytes at `position`, together with its raw bytes.
@@ -222,7 +248,7 @@ impl CommitLogScanBuffer<'_> {
             let without_crc_check = false;
             let record = match parse(without_crc_check) {
                 Some(record)
-                    if end <= log.known_min_end()
+                    if (is_in_frame || end <= log.known_min_end())
                         && HeaderCheck::of(bytes) == HeaderCheck::Intact =>
                 {
                     Some(record)

@@ -7,6 +7,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,6 +17,7 @@ use runtime::sync::{Mutex, RwLock};
 
 use crate::commit_log::corruption::CorruptedRanges;
 use crate::commit_log::record::blank;
+use crate::commit_log::verify::{LogVerifier, MAX_ITEM_BYTES, ReadAt};
 use crate::error::{ReadErrorLogger, StoreError};
 use crate::fs::disk::{Disk, create_empty, open_existing, open_read_only, write_all_at, zero_from};
 
@@ -116,6 +118,8 @@ pub(crate) struct CommitLogSegments {
     /// A position that the log is known to reach. Invalid data before this position is treated as
     /// damage, not as the end of the log.
     known_end_offset: AtomicU64,
+    /// The same for a Raft log: frames that end at or before this position were written completely.
+    known_frames_end: AtomicU64,
     /// Whether the operating system's read-ahead is enabled for the segment files.
     is_read_ahead_enabled: AtomicBool,
     /// The number of completed syncs of segments. A rising count shows that a slow disk is still
@@ -182,6 +186,7 @@ impl CommitLogSegments {
             pending_removal: Mutex::new(None),
             min_offset: AtomicU64::new(min_offset),
             known_end_offset: AtomicU64::new(0),
+            known_frames_end: AtomicU64::new(0),
             is_read_ahead_enabled: AtomicBool::new(true),
             sync_count: AtomicU64::new(0),
             truncation_count: AtomicU64::new(0),
@@ -213,6 +218,27 @@ impl CommitLogSegments {
 
     pub(crate) fn set_known_end_offset(&self, position: u64) {
         self.known_end_offset.store(position, Ordering::Release);
+    }
+
+    pub(crate) fn known_frames_end(&self) -> u64 {
+        self.known_frames_end.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_known_frames_end(&self, position: u64) {
+        self.known_frames_end.store(position, Ordering::Release);
+    }
+
+    /// Whether `range` holds corrupted bytes, rather than intact records or only zeros. The log must
+    /// be known to reach the end of the range.
+    pub(crate) fn is_corrupted(&self, range: Range<u64>) -> io::Result<bool> {
+        // The verifier must see past the range, because a longer record may start within it.
+        let read_at: ReadAt<'_> = &|position, buffer| self.read(position, buffer);
+        let mut verifier =
+            LogVerifier::new(read_at, self.segment_size(), range.end + MAX_ITEM_BYTES);
+
+        let bytes = verifier.bytes(range.start..range.end.min(range.start + MAX_ITEM_BYTES))?;
+        let has_data = bytes.iter().any(|byte| *byte != 0);
+        Ok(has_data && !verifier.span_around(range.start)?.is_intact)
     }
 
     /// Checks for missing or truncated files before recovery.

@@ -201,6 +201,11 @@ impl ConsumeQueueStore {
                 .map(|unit| unit.is_some_and(|u| u.end() <= log_end))
         })?;
 
+        // The units before this offset were valid at the last checkpoint.
+        let key = (queue.topic.to_string(), queue.queue_id);
+        let checkpointed_range = self.checkpointed_ranges.lock().get(&key).copied();
+        let checkpointed_end = checkpointed_range.map_or(0, |range| range.max_offset);
+
         // A power cut can lose pages in the middle of a file. Those pages read as zeros, which can
         // mislead the binary search above. So check the unit before `end`, and move `end` back
         // until that unit is valid.
@@ -208,6 +213,13 @@ impl ConsumeQueueStore {
             if let Some(unit) = self.read_unit_from_file(queue, end - 1)? {
                 let is_in_log = unit.is_written() && !unit.is_filler() && unit.end() <= log_end;
                 if is_in_log && self.points_at_its_record(queue, end - 1, unit)? {
+                    break;
+                }
+
+                // Keep the unit if it is the record that has changed since the checkpoint. A read
+                // then has the record repaired, and no new message gets the same offset.
+                let record = unit.phy_offset as u64..unit.end();
+                if is_in_log && end <= checkpointed_end && self.log.is_corrupted(record)? {
                     break;
                 }
             }

@@ -559,7 +559,16 @@ impl MessageStore {
         position: u64,
         out: &mut Vec<DispatchedMessage>,
     ) -> Result<(), StoreError> {
+        // Recovery keeps a Raft entry in which the body of a record is corrupted. That record
+        // takes its place in the queues, and readers wait for its repair.
+        let parse_corrupted = || {
+            let is_listed = self.log.corrupted_ranges.around(position).is_some();
+            let has_intact_header = record::HeaderCheck::of(bytes) == record::HeaderCheck::Intact;
+            (is_listed && has_intact_header).then(|| StoredRecord::parse(bytes, false))?
+        };
+
         let record = StoredRecord::parse(bytes, true)
+            .or_else(parse_corrupted)
             .filter(|record| record.phy_offset == position)
             .ok_or_else(|| invalid_record_error(position))?;
         if let Some(arrival) = recovery::to_dispatched_message(&self.queues, &record, &self.config)?

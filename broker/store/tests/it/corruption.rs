@@ -68,6 +68,16 @@ impl Member {
         }
     }
 
+    fn append_to_another_queue(&self) {
+        let store = open_at(self.config.clone(), TestClock::at(1_000));
+        if store.is_raft_log() {
+            lead(&store, 1);
+        }
+        put(&store, "other", 0, b"later");
+        commit_all(&store);
+        store.shutdown();
+    }
+
     /// Opens the store, and announces a repair task, so that reads wait instead of skipping.
     fn start(&self) -> Arc<MessageStore> {
         let store = open(self.config.clone());
@@ -81,6 +91,16 @@ impl Member {
         directory
             .unwrap_or(&plain_directory)
             .join(format!("{:020}", 0))
+    }
+
+    /// Flips a bit of the byte at this log position.
+    fn corrupt(&self, position: u64) {
+        let file_offset = position % self.config.segment_size;
+        let file_name = format!("{:020}", position - file_offset);
+        flip_bit(
+            &self.first_log_file().with_file_name(file_name),
+            file_offset,
+        );
     }
 
     fn first_queue_file(&self) -> PathBuf {
@@ -325,11 +345,8 @@ fn a_rebuild_from_the_log_keeps_the_records_after_a_corrupted_one() {
         let other_member = Member::new(false, 1_000);
         let position = member.records[LATE_VICTIM].start + byte;
         let file_start = position - position % member.config.segment_size;
-        let file = member
-            .first_log_file()
-            .with_file_name(format!("{file_start:020}"));
         assert!(member.records.last().unwrap().end < file_start + member.config.segment_size);
-        flip_bit(&file, position - file_start);
+        member.corrupt(position);
         member.delete_derived_files();
 
         let store = member.start();
@@ -341,6 +358,59 @@ fn a_rebuild_from_the_log_keeps_the_records_after_a_corrupted_one() {
         );
         assert_eq!(consume(&store), all_bodies());
     }
+}
+
+#[test]
+fn a_start_keeps_the_last_record_of_a_queue_if_any_of_its_bytes_is_corrupted() {
+    let last_offset = i64::from(MESSAGE_COUNT) - 1;
+
+    for (is_raft, is_last_in_log) in [(false, true), (false, false), (true, true), (true, false)] {
+        let [member, other_member] = [(); 2].map(|()| Member::new(is_raft, 1_000));
+        if !is_last_in_log {
+            member.append_to_another_queue();
+            other_member.append_to_another_queue();
+        }
+        let other = other_member.start();
+        let victim = member.records.last().unwrap().clone();
+
+        let middle_of_body = victim.start + 90..victim.start + 335;
+        for position in victim.clone().filter(|at| !middle_of_body.contains(at)) {
+            let case = format!(
+                "{is_raft} {is_last_in_log} byte {}",
+                position - victim.start
+            );
+            member.corrupt(position);
+
+            let store = member.start();
+            assert!(!store.was_log_replaced(), "{case}");
+            assert_eq!(store.written_offset(), other.written_offset(), "{case}");
+            assert_eq!(store.max_offset("t", 0), last_offset + 1, "{case}");
+            let (result, ..) = get(&store, &request("t", 0, last_offset - 1, 32));
+            assert_eq!(result.next_begin_offset, last_offset, "{case}");
+
+            assert_eq!(repair(&store, &other), RepairOutcome::Repaired, "{case}");
+            assert_eq!(consume(&store), all_bodies(), "{case}");
+            store.shutdown();
+        }
+    }
+}
+
+#[test]
+fn a_rebuild_from_a_raft_log_keeps_an_entry_with_a_corrupted_body() {
+    let member = Member::new(true, 1_000);
+    let other_member = Member::new(true, 1_000);
+    let other = other_member.start();
+    member.corrupt(member.records[VICTIM].start + 100);
+    member.delete_derived_files();
+
+    let store = member.start();
+    assert_eq!(store.written_offset(), other.written_offset());
+    commit_all(&store);
+    let (result, ..) = get(&store, &request("t", 0, VICTIM as i64 - 1, 32));
+    assert_eq!(result.next_begin_offset, VICTIM as i64);
+
+    assert_eq!(repair(&store, &other), RepairOutcome::Repaired);
+    assert_eq!(consume(&store), all_bodies());
 }
 
 #[test]
