@@ -477,6 +477,16 @@ async fn a_record_that_was_corrupted_before_its_backup_is_reported() {
         let restored_log = ReadOnlyCommitLog::open(&restored, None).unwrap();
         assert_eq!(restored_log.verify().unwrap(), (0..end, corrupted));
 
+        // The messages after the corrupted one are restored too.
+        let config = StoreConfig {
+            commit_log_path: Some(restored.join(log_dir)),
+            raft_log: member.map(|_| RaftLogOpenState::default()),
+            ..config(restored)
+        };
+        let store = MessageStore::open(config, rig.clock.clone()).unwrap();
+        assert_eq!(store.written_offset(), end);
+        store.shutdown();
+
         fs::remove_file(&path).unwrap();
         let (_, corrupted) = log.verify().unwrap();
         assert_eq!(corrupted.len(), 1, "{corrupted:?}");

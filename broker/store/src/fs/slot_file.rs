@@ -55,10 +55,12 @@ const MAGIC: &[u8; 8] = b"RCslot01";
 /// The size of a slot is a multiple of this, so that two slots never share a block of the disk.
 const SLOT: usize = 4096;
 
-/// A file that can be changed even if the disk is full. The file has two slots, which are
-/// overwritten in turn. The current content is in the intact slot with the higher sequence number.
-/// A crash during a write damages only the slot that is being written, so the previous content
-/// survives in the other slot.
+/// A file that can be changed even if the disk is full. The file has two slots, and the current
+/// content is in the intact slot with the higher sequence number.
+///
+/// A save writes the content to one slot, syncs it, and then does the same with the other slot. A
+/// crash damages only the slot that is being written, so the other slot has the old or the new
+/// content. If a slot is corrupted after the save, the other slot has the same content.
 pub struct DoubleBufferedFile {
     disk: Arc<dyn Disk>,
     path: PathBuf,
@@ -164,15 +166,15 @@ impl DoubleBufferedFile {
     /// Replaces the file's content. The new content is durable when the function returns. After an
     /// error, the next process that opens the file may read either the old or the new content.
     ///
-    /// The file has two slots, and a save normally overwrites the slot with the older content. A
-    /// crash then damages only that slot. In three cases, the save replaces the whole file instead:
+    /// A save normally overwrites both slots, beginning with the one that has the lower sequence
+    /// number. In three cases, the save replaces the whole file instead:
     /// - The content does not fit into a slot.
     /// - The sync of the previous save has failed.
     /// - This is the first save of the process, so `handle` is `None`. The previous process may
     ///   have died before it synced the newer slot. The older slot is then the only valid slot on
     ///   disk, so overwriting it is not safe.
     ///
-    /// If the disk is too full for a new file, the save falls back to overwriting a slot of the
+    /// If the disk is too full for a new file, the save falls back to overwriting the slots of the
     /// existing file.
     ///
     /// # Errors
@@ -184,17 +186,18 @@ impl DoubleBufferedFile {
             return self.save_in_place(content);
         }
 
-        // Build a new file with the content in its first slot. Fill the rest of both slots with
+        // Build a new file with the content in both slots. Fill the rest of each slot with
         // zeros instead of leaving a sparse file, so that later saves need no new disk space.
         let first_save_number = 1;
-        let mut bytes = encode(first_save_number, content);
-        bytes.resize(2 * bytes.len().next_multiple_of(SLOT), 0);
+        let mut slot = encode(first_save_number, content);
+        slot.resize(slot.len().next_multiple_of(SLOT), 0);
+        let bytes = slot.repeat(2);
 
         // Drop the handle first. `replace_file` can fail after it has already replaced the file,
         // and the handle would then refer to the deleted old file.
         self.handle = None;
         match replace_file(&*self.disk, &self.path, &bytes) {
-            // There is no room for a new file, so overwrite a slot of the existing file.
+            // There is no room for a new file, so overwrite the slots of the existing file.
             Err(e) if e.kind() == io::ErrorKind::StorageFull => {
                 self.handle = self.open()?;
                 if self.handle.as_ref().is_some_and(fits) {
@@ -212,6 +215,11 @@ impl DoubleBufferedFile {
     }
 
     fn save_in_place(&mut self, content: &[u8]) -> io::Result<()> {
+        self.overwrite_older_slot(content)?;
+        self.overwrite_older_slot(content)
+    }
+
+    fn overwrite_older_slot(&mut self, content: &[u8]) -> io::Result<()> {
         let Some(slots) = &mut self.handle else {
             return Err(io::ErrorKind::NotFound.into());
         };
@@ -295,7 +303,24 @@ mod tests {
         assert!(old > 5 && new == 1);
     }
 
-    /// A save normally overwrites the older slot. But if an earlier process failed to sync its last
+    #[test]
+    fn a_corrupted_byte_never_brings_back_an_earlier_content() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("state");
+        let mut file = DoubleBufferedFile::new(Arc::new(RealDisk), path.clone());
+
+        for content in [b"one", b"two", b"six"] {
+            file.save(content).unwrap();
+            let mut bytes = fs::read(&path).unwrap();
+            for position in 0..bytes.len() {
+                bytes[position] ^= 1;
+                assert_eq!(newest(&bytes).unwrap().2, content, "{position}");
+                bytes[position] ^= 1;
+            }
+        }
+    }
+
+    /// A save normally overwrites the older slot first. But if an earlier process failed to sync its last
     /// save, the newest slot may exist only in the page cache. The older slot is then the only
     /// intact slot on disk. So the first save of a process must overwrite neither slot.
     #[test]
