@@ -372,13 +372,23 @@ fn is_last_record_corrupted(
         return Ok(false);
     }
 
+    // The header of a Raft frame cannot be repaired before the store is open.
+    let is_raft_log = log.known_frames_end() > 0;
+    if is_raft_log && !frame::has_frame_ending_at(log, record.end)? {
+        return Ok(false);
+    }
+
     let is_same_log =
         identity::has_fingerprint(log, record.start, offsets.last_record_fingerprint)?
             || has_synced_part(log, offsets)?;
-    Ok(is_same_log
-        && log
-            .is_corrupted(record)
-            .map_err(|e| StoreError::io("read", log.dir(), e))?)
+
+    // A log that has only zeros there may be an older copy of this log.
+    let is_corrupted = log.with_verifier(record.end, |verifier| {
+        let bytes = verifier.bytes(record.start..record.end.min(record.start + MAX_ITEM_BYTES))?;
+        let has_data = bytes.iter().any(|byte| *byte != 0);
+        Ok(has_data && verifier.is_corrupted_or_lost(record.start)?)
+    });
+    Ok(is_same_log && is_corrupted.map_err(|e| StoreError::io("read", log.dir(), e))?)
 }
 
 /// Position of the first record in the segment that starts at `base`. In a plain log, that is
@@ -839,13 +849,18 @@ impl Recovery<'_> {
             return Ok(None);
         }
 
-        let mut head = [0; record::STORE_TIMESTAMP_HEAD];
-        self.log
-            .read(phy_offset, &mut head)
+        let store_timestamp = self
+            .log
+            .with_verifier(phy_offset, |verifier| {
+                let intact_header = verifier
+                    .unverified_record(phy_offset)?
+                    .filter(|bytes| HeaderCheck::of(bytes) != HeaderCheck::Corrupted);
+                Ok(intact_header.and_then(record::store_timestamp))
+            })
             .map_err(|e| StoreError::io("read", self.log.dir(), e))?;
         Ok(Some(LastRecord {
             phy_offset,
-            store_timestamp: record::store_timestamp(&head),
+            store_timestamp,
         }))
     }
 

@@ -714,16 +714,22 @@ mod tests {
     }
 
     #[test]
-    fn a_corrupted_state_file_is_an_error_and_a_missing_one_is_not() {
+    fn a_state_file_without_an_intact_slot_is_an_error_and_a_missing_one_is_not() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(RaftStateFile::load(dir.path()).unwrap(), None);
         saved(dir.path(), false);
         let path = state_path(dir.path());
         let bytes = fs::read(&path).unwrap();
-        let used = bytes.iter().rposition(|b| *b != 0).unwrap();
+        let state = RaftStateFile::load(dir.path()).unwrap();
+        let slot_len = bytes.len() / 2;
+        let used = bytes[..slot_len].iter().rposition(|b| *b != 0).unwrap();
         for at in 0..=used {
             let mut bad = bytes.clone();
             bad[at] ^= 0x10;
+            fs::write(&path, &bad).unwrap();
+            assert_eq!(RaftStateFile::load(dir.path()).unwrap(), state, "byte {at}");
+
+            bad[slot_len + at] ^= 0x10;
             fs::write(&path, &bad).unwrap();
             assert!(RaftStateFile::load(dir.path()).is_err(), "byte {at}");
             fs::write(&path, &bytes[..at]).unwrap();

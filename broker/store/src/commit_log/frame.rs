@@ -321,12 +321,27 @@ pub(crate) fn unpadded_end(log: &CommitLogSegments, end: u64) -> Result<u64, Sto
     }
 
     let base = end - log.segment_size();
+    Ok(last_frame_before(log, base, end)?.map_or(end, |frame| frame.end()))
+}
+
+/// Whether the headers of the frames lead to a frame that ends at `end`, which must be above 0.
+/// [`RaftFramePositionIndex::open`] fails otherwise.
+pub(crate) fn has_frame_ending_at(log: &CommitLogSegments, end: u64) -> Result<bool, StoreError> {
+    let base = (end - 1) - (end - 1) % log.segment_size();
+    Ok(last_frame_before(log, base, end)?.is_some_and(|frame| frame.end() == end))
+}
+
+/// Returns the last frame up to `end` that can be reached from `base`, the start of its segment.
+fn last_frame_before(
+    log: &CommitLogSegments,
+    base: u64,
+    end: u64,
+) -> Result<Option<RaftFrameHeader>, StoreError> {
     let Some(first) = frame_at(log, base)? else {
-        return Ok(end);
+        return Ok(None);
     };
     let (offsets, _) = load_table(log, base, first.index, Some(end))?;
-    let last_position = base + u64::from(offsets.last().copied().unwrap_or(0));
-    Ok(frame_at(log, last_position)?.map_or(end, |f| f.end()))
+    frame_at(log, base + u64::from(offsets.last().copied().unwrap_or(0)))
 }
 
 impl RaftFramePositionIndex {

@@ -311,6 +311,15 @@ fn is_intact_with_topic(bytes: &[u8], position: u64, accepts: impl FnOnce(&[u8])
             .is_some_and(|layout| accepts(&bytes[layout.topic.clone()]) && layout.is_intact(bytes))
 }
 
+/// Splits `bytes` into records by their size fields, without verifying them. Stops at the first
+/// bytes that do not look like a whole record.
+pub(crate) fn split(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || match peek(bytes) {
+        PeekResult::Record { size } => bytes.split_off(..size),
+        PeekResult::Blank { .. } | PeekResult::Invalid => None,
+    })
+}
+
 /// Whether the lengths inside the record that `bytes` consist of add up to the length of `bytes`.
 pub(crate) fn has_consistent_lengths(bytes: &[u8]) -> bool {
     CommitLogRecordLayout::of(bytes).is_some()

@@ -160,17 +160,17 @@ fn next_after_corruption(
 /// corrupted body.
 #[cold]
 fn has_only_corrupted_bodies(frame: &RaftFrameHeader, bytes: &[u8]) -> bool {
-    let mut rest = &bytes[FRAME_HEADER..];
+    let mut position = frame.phy_offset + FRAME_HEADER as u64;
     let mut has_corrupted_body = false;
 
-    while let PeekResult::Record { size } = record::peek(rest)
-        && let Some((record, next)) = rest.split_at_checked(size)
-        && HeaderCheck::of(record) == HeaderCheck::Intact
-    {
-        has_corrupted_body |= !record::is_valid(record, frame.end() - rest.len() as u64);
-        rest = next;
+    for record in record::split(&bytes[FRAME_HEADER..]) {
+        if HeaderCheck::of(record) != HeaderCheck::Intact {
+            return false;
+        }
+        has_corrupted_body |= !record::is_valid(record, position);
+        position += record.len() as u64;
     }
-    frame.kind == RaftFrameHeader::RECORDS && has_corrupted_body && rest.is_empty()
+    frame.kind == RaftFrameHeader::RECORDS && has_corrupted_body && position == frame.end()
 }
 
 /// Lists a corrupted range for repair, with one entry for each file.

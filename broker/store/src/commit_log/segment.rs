@@ -7,7 +7,6 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -228,17 +227,15 @@ impl CommitLogSegments {
         self.known_frames_end.store(position, Ordering::Release);
     }
 
-    /// Whether `range` holds corrupted bytes, rather than intact records or only zeros. The log must
-    /// be known to reach the end of the range.
-    pub(crate) fn is_corrupted(&self, range: Range<u64>) -> io::Result<bool> {
-        // The verifier must see past the range, because a longer record may start within it.
+    /// Calls `work` with a verifier that can read every record that starts at or before `position`.
+    pub(crate) fn with_verifier<T>(
+        &self,
+        position: u64,
+        work: impl FnOnce(&mut LogVerifier<'_>) -> io::Result<T>,
+    ) -> io::Result<T> {
         let read_at: ReadAt<'_> = &|position, buffer| self.read(position, buffer);
-        let mut verifier =
-            LogVerifier::new(read_at, self.segment_size(), range.end + MAX_ITEM_BYTES);
-
-        let bytes = verifier.bytes(range.start..range.end.min(range.start + MAX_ITEM_BYTES))?;
-        let has_data = bytes.iter().any(|byte| *byte != 0);
-        Ok(has_data && !verifier.span_around(range.start)?.is_intact)
+        let end = position + MAX_ITEM_BYTES;
+        work(&mut LogVerifier::new(read_at, self.segment_size(), end))
     }
 
     /// Checks for missing or truncated files before recovery.

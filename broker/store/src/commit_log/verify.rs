@@ -403,6 +403,21 @@ impl<'a> LogVerifier<'a> {
         self.walk(segment_start, position)
     }
 
+    /// Whether `position` lies in corrupted bytes, or in an item that has replaced lost records.
+    pub(crate) fn is_corrupted_or_lost(&mut self, position: u64) -> io::Result<bool> {
+        let span = self.span_around(position)?;
+        Ok(!span.is_intact || self.is_padding_or_filler(&span.range)?)
+    }
+
+    /// Whether an intact item is padding or a filler.
+    pub(crate) fn is_padding_or_filler(&mut self, item: &Range<u64>) -> io::Result<bool> {
+        let head = self.bytes(item.start..item.start + PREFIX_BYTES as u64)?;
+        if matches!(record::peek(head), PeekResult::Blank { .. }) {
+            return Ok(true);
+        }
+        Ok(record::is_filler(self.bytes(item.clone())?))
+    }
+
     /// Follows the spans from `start` on, and returns the one that contains `position`.
     fn walk(&mut self, mut start: u64, position: u64) -> io::Result<Span> {
         debug_assert!(position < self.end);

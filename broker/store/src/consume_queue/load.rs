@@ -216,10 +216,15 @@ impl ConsumeQueueStore {
                     break;
                 }
 
-                // Keep the unit if it is the record that has changed since the checkpoint. A read
-                // then has the record repaired, and no new message gets the same offset.
-                let record = unit.phy_offset as u64..unit.end();
-                if is_in_log && end <= checkpointed_end && self.log.is_corrupted(record)? {
+                // Keep the unit if it is the record that has changed since the checkpoint, or was
+                // given up. Otherwise a new message would get the same offset.
+                let position = unit.phy_offset as u64;
+                let is_record_gone = || {
+                    self.log
+                        .with_verifier(position, |verifier| verifier.is_corrupted_or_lost(position))
+                };
+                if end <= checkpointed_end && (unit.is_filler() || (is_in_log && is_record_gone()?))
+                {
                     break;
                 }
             }

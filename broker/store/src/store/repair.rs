@@ -9,7 +9,7 @@ use std::ops::Range;
 
 use crate::commit_log::frame::{FRAME_HEADER, begins_frame};
 use crate::commit_log::quarantine;
-use crate::commit_log::record::{self, HeaderCheck, MIN_RECORD, PeekResult, StoredRecord};
+use crate::commit_log::record::{self, HeaderCheck, MIN_RECORD, StoredRecord};
 use crate::commit_log::verify::{LogVerifier, MAX_ITEM_BYTES, ReadAt, read_slice};
 use crate::consume_queue::CqUnit;
 use crate::error::{NotWritableReason, StoreError};
@@ -201,7 +201,7 @@ impl MessageStore {
                 // nothing.
                 let span = own.span_at(position)?;
                 position = span.range.end;
-                if !span.is_intact || is_padding_or_filler(own, &span.range)? {
+                if !span.is_intact || own.is_padding_or_filler(&span.range)? {
                     continue;
                 }
 
@@ -221,7 +221,7 @@ impl MessageStore {
                 if let Some(other_start) =
                     other.find_item(span.range.start..position.min(copy_end))?
                     && let Some(other_end) = other.item_end(other_start)?
-                    && !is_padding_or_filler(&mut other, &(other_start..other_end))?
+                    && !other.is_padding_or_filler(&(other_start..other_end))?
                 {
                     history = History::Different;
                 }
@@ -374,11 +374,14 @@ impl MessageStore {
         let (is_fillable, store_timestamp) = self.with_verifier(|verifier, _| {
             let is_fillable = if self.is_raft_log() {
                 // A filler can replace a record, but not the header of a Raft frame, whose index
-                // and term would be unknown. So the range must be exactly one record, as shown by
-                // the record's size field or by the lengths of its parts.
+                // and term would be unknown. So the range must consist only of records, as shown by
+                // their size fields or by the lengths of a single record's parts.
                 let bytes = verifier.bytes(range.start..range.start + len.min(MAX_ITEM_BYTES))?;
                 let has_size = record::i32_at(bytes, 0).map(i64::from) == Some(len as i64);
-                !begins_frame(bytes) && (has_size || record::has_consistent_lengths(bytes))
+                !begins_frame(bytes)
+                    && (has_size
+                        || record::has_consistent_lengths(bytes)
+                        || record::split(bytes).map(<[u8]>::len).sum::<usize>() as u64 == len)
             } else {
                 // A range at the end of a segment can always become padding. Any other range must
                 // be long enough for a filler record.
@@ -463,16 +466,6 @@ impl MessageStore {
     fn read_error(&self) -> impl FnOnce(io::Error) -> StoreError {
         |error| StoreError::io("read", self.log.dir(), error)
     }
-}
-
-/// Whether an intact item is padding or a filler. Such an item cannot show whether two logs have
-/// diverged.
-fn is_padding_or_filler(verifier: &mut LogVerifier<'_>, item: &Range<u64>) -> io::Result<bool> {
-    let head = verifier.bytes(item.start..item.start + MIN_RECORD as u64)?;
-    if matches!(record::peek(head), PeekResult::Blank { .. }) {
-        return Ok(true);
-    }
-    Ok(record::is_filler(verifier.bytes(item.clone())?))
 }
 
 /// Encodes a filler that occupies `range`. It is marked as the rollback of a transaction, because

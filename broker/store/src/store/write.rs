@@ -562,9 +562,8 @@ impl MessageStore {
         // Recovery keeps a Raft entry in which the body of a record is corrupted. That record
         // takes its place in the queues, and readers wait for its repair.
         let parse_corrupted = || {
-            let is_listed = self.log.corrupted_ranges.around(position).is_some();
             let has_intact_header = record::HeaderCheck::of(bytes) == record::HeaderCheck::Intact;
-            (is_listed && has_intact_header).then(|| StoredRecord::parse(bytes, false))?
+            (self.is_raft_log() && has_intact_header).then(|| StoredRecord::parse(bytes, false))?
         };
 
         let record = StoredRecord::parse(bytes, true)

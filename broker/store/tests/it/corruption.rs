@@ -396,6 +396,71 @@ fn a_start_keeps_the_last_record_of_a_queue_if_any_of_its_bytes_is_corrupted() {
 }
 
 #[test]
+fn the_offset_of_a_lost_last_record_is_not_used_again() {
+    for (is_raft, is_read) in [(false, false), (false, true), (true, false), (true, true)] {
+        let member = Member::new(is_raft, 1_000);
+        member.corrupt(member.records.last().unwrap().start + 60);
+
+        let store = member.start();
+        assert_eq!(scrub(&store).len(), 1);
+        store.give_up(&next_plan(&store).unwrap()).unwrap();
+        if is_read {
+            assert_eq!(consume(&store).len(), usize::from(MESSAGE_COUNT) - 1);
+        }
+        store.shutdown();
+        drop(store);
+
+        let store = member.start();
+        assert_eq!(store.max_offset("t", 0), i64::from(MESSAGE_COUNT));
+        assert_eq!(consume(&store).len(), usize::from(MESSAGE_COUNT) - 1);
+    }
+}
+
+#[test]
+fn a_member_whose_last_frame_header_is_corrupted_starts_and_knows_of_its_loss() {
+    let member = Member::new(true, 1_000);
+    let last_record = member.records.last().unwrap();
+    member.corrupt(last_record.start - 20);
+    member.corrupt(last_record.start + 20);
+
+    let store = member.start();
+    assert!(store.was_log_replaced());
+    assert!(store.written_offset() < last_record.start);
+}
+
+#[test]
+fn adjacent_corrupted_records_of_one_raft_entry_can_be_given_up() {
+    let member = Member::new(true, 1_000);
+    let store = open_at(member.config.clone(), TestClock::at(1_000));
+    lead(&store, 1);
+    let message = || TestMessage {
+        body: &[7; 50],
+        ..Default::default()
+    };
+    let batch = append(&store, "batch", 0, &[message(), message(), message()]).unwrap();
+    store.drive_blocking();
+    store.shutdown();
+    drop(store);
+    member.corrupt(batch.records[0].phy_offset + 100);
+    member.corrupt(batch.records[1].phy_offset + 100);
+
+    // The entry is committed only after the start.
+    let store = member.start();
+    assert_eq!(
+        store.plan_repair(batch.records[1].phy_offset).unwrap(),
+        None
+    );
+    commit_all(&store);
+    assert_eq!(store.max_offset("batch", 0), 3);
+
+    store.give_up(&next_plan(&store).unwrap()).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let replica = open(framed(directory.path()));
+    crate::frames::copy(&store, &replica);
+    assert_eq!(replica.written_offset(), store.written_offset());
+}
+
+#[test]
 fn a_rebuild_from_a_raft_log_keeps_an_entry_with_a_corrupted_body() {
     let member = Member::new(true, 1_000);
     let other_member = Member::new(true, 1_000);
