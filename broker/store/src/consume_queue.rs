@@ -400,7 +400,7 @@ impl ConsumeQueueStore {
     pub(crate) fn max_phy_offset(&self) -> Result<u64, StoreError> {
         let mut highest = 0;
         for queue in self.load_all()? {
-            if let Some(unit) = self.unit(&queue, queue.max_offset() - 1)? {
+            if let Some((_, unit)) = self.last_real_unit(&queue)? {
                 highest = highest.max(unit.end());
             }
         }
@@ -587,6 +587,18 @@ impl ConsumeQueueStore {
         }
     }
 
+    /// Finds the queue's last unit that is not a filler, and returns it with its offset. A queue
+    /// ends with fillers if its last records are lost.
+    fn last_real_unit(&self, queue: &ConsumeQueue) -> Result<Option<(i64, CqUnit)>, StoreError> {
+        for offset in (queue.min_offset()..queue.max_offset()).rev() {
+            match self.unit(queue, offset)? {
+                Some(unit) if unit.is_filler() => {}
+                unit => return Ok(unit.map(|unit| (offset, unit))),
+            }
+        }
+        Ok(None)
+    }
+
     /// Reads up to `count` units (queue entries), starting at `offset`, and appends them to `out`.
     /// The units come either from memory or from a single file. Appends nothing if the queue does
     /// not have `offset`, or if the file is missing.
@@ -670,8 +682,12 @@ impl ConsumeQueueStore {
         };
 
         // The units are in the order of the log, so a binary search finds the first unexpired one.
+        // Fillers at the end of the queue would look expired, so the search ends before them.
+        let search_end = self
+            .last_real_unit(queue)?
+            .map_or(max_offset, |(offset, _)| max_offset.min(offset + 1));
         let first_unexpired =
-            partition(first_offset, max_offset, is_expired).map_err(read_error)?;
+            partition(first_offset, search_end, is_expired).map_err(read_error)?;
 
         // That unit may be a filler. The minimum offset is that of the next real unit.
         let min_offset = self
@@ -700,14 +716,8 @@ impl ConsumeQueueStore {
         queue: &ConsumeQueue,
         position: u64,
     ) -> Result<bool, StoreError> {
-        let mut last = Vec::with_capacity(1);
-        if queue.max_offset() > queue.min_offset() {
-            self.units(queue, queue.max_offset() - 1, 1, &mut last)
-                .map_err(|e| StoreError::io("read", &queue.dir, e))?;
-        }
-        let is_at_or_after =
-            |unit: &CqUnit| !unit.is_filler() && unit.phy_offset as u64 >= position;
-        Ok(last.iter().any(is_at_or_after))
+        let last = self.last_real_unit(queue)?;
+        Ok(last.is_some_and(|(_, unit)| unit.phy_offset as u64 >= position))
     }
 
     /// Empties a queue and removes its files. The queue's next record gets the offset `end`. The

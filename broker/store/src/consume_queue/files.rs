@@ -587,12 +587,16 @@ impl ConsumeQueueStore {
 
             // Binary-search for the first unit to remove. A filler unit only pads the queue and
             // points to no record. A filler is kept or removed together with the next real unit.
+            // Fillers at the end of the queue go with the last real unit.
+            let is_end_kept = self
+                .last_real_unit(&queue)?
+                .is_none_or(|(_, unit)| unit.end() <= position);
             let is_kept = |offset| {
                 self.first_real_unit_from(&queue, offset)
                     .map(|real_unit| match real_unit {
                         Some((_, unit)) => unit.end() <= position,
                         // There are only fillers from `offset` to the end of the queue.
-                        None => true,
+                        None => is_end_kept,
                     })
             };
             let new_max_offset = partition(min_offset, max_offset, is_kept)
@@ -601,11 +605,8 @@ impl ConsumeQueueStore {
             self.truncate_queue(&queue, new_max_offset)?;
             self.reset_next_append_offset(&queue);
 
-            if new_max_offset > min_offset {
-                let last_unit = self.unit(&queue, new_max_offset - 1)?;
-                if let Some(unit) = last_unit.filter(|unit| !unit.is_filler()) {
-                    last_record_position = last_record_position.max(Some(unit.phy_offset as u64));
-                }
+            if let Some((_, unit)) = self.last_real_unit(&queue)? {
+                last_record_position = last_record_position.max(Some(unit.phy_offset as u64));
             }
         }
 

@@ -273,8 +273,10 @@ impl ConsumeQueueStore {
     /// entry (*unit*).
     pub(super) fn rebuild_end(&self, queue: &Arc<ConsumeQueue>) -> Result<(), StoreError> {
         // Scan the log from the end of the last unit's record, or else from the start of the log.
-        let last_unit = self.unit(queue, queue.max_offset() - 1)?;
-        let from = last_unit.map_or(0, CqUnit::end).max(self.log.min_offset());
+        let last_unit = self.last_real_unit(queue)?;
+        let from = last_unit
+            .map_or(0, |(_, unit)| unit.end())
+            .max(self.log.min_offset());
         tracing::warn!(topic = %queue.topic, queue_id = queue.queue_id, max_offset = queue.max_offset(), from, "a damaged consume queue is rebuilt");
 
         // If the queues were truncated, the units that point to `scan_end` or beyond are obsolete

@@ -417,6 +417,33 @@ fn the_offset_of_a_lost_last_record_is_not_used_again() {
 }
 
 #[test]
+fn lost_records_at_the_end_of_a_queue_hide_no_message_and_are_truncated_with_it() {
+    let member = Member::new(false, 1_000);
+    let store = member.start();
+    let records = [b"kept", b"late", b"lost", b"lost"].map(|body| put(&store, "short", 0, body));
+    put(&store, "other", 0, b"last");
+    store.shutdown();
+    drop(store);
+    for record in &records[2..] {
+        member.corrupt(record.phy_offset + 60);
+    }
+
+    // A read replaces the entries of the lost records by fillers.
+    let store = member.start();
+    assert_eq!(scrub(&store).len(), 1);
+    store.give_up(&next_plan(&store).unwrap()).unwrap();
+    let (result, ..) = get(&store, &request("short", 0, 2, 32));
+    assert_eq!(result.next_begin_offset, 4);
+    store.shutdown();
+    drop(store);
+
+    let store = member.start();
+    assert_eq!(store.offset_range("short", 0).unwrap(), (0, 4));
+    store.truncate_to(records[1].phy_offset).unwrap();
+    assert_eq!(store.offset_range("short", 0).unwrap(), (0, 1));
+}
+
+#[test]
 fn a_member_whose_last_frame_header_is_corrupted_starts_and_knows_of_its_loss() {
     let member = Member::new(true, 1_000);
     let last_record = member.records.last().unwrap();
