@@ -27,7 +27,7 @@ use std::sync::Arc;
 use self::start::{QueueRecoveryStart, StoreRecoveryInputs};
 use crate::commit_log::frame::{FRAME_HEADER, RaftFrameHeader, frame_at};
 use crate::commit_log::record::{HeaderCheck, StoredRecord};
-use crate::commit_log::scan::{is_valid_scan_start, scan};
+use crate::commit_log::scan::{is_valid_scan_start, scan, with_verifier};
 use crate::commit_log::segment::CommitLogSegments;
 use crate::commit_log::verify::{LogVerifier, MAX_ITEM_BYTES, ReadAt};
 use crate::commit_log::{frame, lmq, quarantine, record};
@@ -383,7 +383,7 @@ fn is_last_record_corrupted(
             || has_synced_part(log, offsets)?;
 
     // A log that has only zeros there may be an older copy of this log.
-    let is_corrupted = log.with_verifier(record.end, |verifier| {
+    let is_corrupted = with_verifier(log, record.end, |verifier| {
         let bytes = verifier.bytes(record.start..record.end.min(record.start + MAX_ITEM_BYTES))?;
         let has_data = bytes.iter().any(|byte| *byte != 0);
         Ok(has_data && verifier.is_corrupted_or_lost(record.start)?)
@@ -849,15 +849,13 @@ impl Recovery<'_> {
             return Ok(None);
         }
 
-        let store_timestamp = self
-            .log
-            .with_verifier(phy_offset, |verifier| {
-                let intact_header = verifier
-                    .unverified_record(phy_offset)?
-                    .filter(|bytes| HeaderCheck::of(bytes) != HeaderCheck::Corrupted);
-                Ok(intact_header.and_then(record::store_timestamp))
-            })
-            .map_err(|e| StoreError::io("read", self.log.dir(), e))?;
+        let store_timestamp = with_verifier(self.log, phy_offset, |verifier| {
+            let intact_header = verifier
+                .unverified_record(phy_offset)?
+                .filter(|bytes| HeaderCheck::of(bytes) != HeaderCheck::Corrupted);
+            Ok(intact_header.and_then(record::store_timestamp))
+        })
+        .map_err(|e| StoreError::io("read", self.log.dir(), e))?;
         Ok(Some(LastRecord {
             phy_offset,
             store_timestamp,

@@ -1,5 +1,6 @@
 //! Sequential reads of the log, for recovery and for rebuilding a queue.
 
+use std::io;
 use std::ops::Range;
 
 use crate::commit_log::frame::{FRAME_HEADER, RaftFrameHeader, begins_frame, frame_at};
@@ -171,6 +172,17 @@ fn has_only_corrupted_bodies(frame: &RaftFrameHeader, bytes: &[u8]) -> bool {
         position += record.len() as u64;
     }
     frame.kind == RaftFrameHeader::RECORDS && has_corrupted_body && position == frame.end()
+}
+
+/// Calls `work` with a verifier that can read every record that starts at or before `position`.
+pub(crate) fn with_verifier<T>(
+    log: &CommitLogSegments,
+    position: u64,
+    work: impl FnOnce(&mut LogVerifier<'_>) -> io::Result<T>,
+) -> io::Result<T> {
+    let read_at: ReadAt<'_> = &|position, buffer| log.read(position, buffer);
+    let end = position + MAX_ITEM_BYTES;
+    work(&mut LogVerifier::new(read_at, log.segment_size(), end))
 }
 
 /// Lists a corrupted range for repair, with one entry for each file.

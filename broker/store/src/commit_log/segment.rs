@@ -16,7 +16,6 @@ use runtime::sync::{Mutex, RwLock};
 
 use crate::commit_log::corruption::CorruptedRanges;
 use crate::commit_log::record::blank;
-use crate::commit_log::verify::{LogVerifier, MAX_ITEM_BYTES, ReadAt};
 use crate::error::{ReadErrorLogger, StoreError};
 use crate::fs::disk::{Disk, create_empty, open_existing, open_read_only, write_all_at, zero_from};
 
@@ -225,17 +224,6 @@ impl CommitLogSegments {
 
     pub(crate) fn set_known_frames_end(&self, position: u64) {
         self.known_frames_end.store(position, Ordering::Release);
-    }
-
-    /// Calls `work` with a verifier that can read every record that starts at or before `position`.
-    pub(crate) fn with_verifier<T>(
-        &self,
-        position: u64,
-        work: impl FnOnce(&mut LogVerifier<'_>) -> io::Result<T>,
-    ) -> io::Result<T> {
-        let read_at: ReadAt<'_> = &|position, buffer| self.read(position, buffer);
-        let end = position + MAX_ITEM_BYTES;
-        work(&mut LogVerifier::new(read_at, self.segment_size(), end))
     }
 
     /// Checks for missing or truncated files before recovery.

@@ -2,6 +2,7 @@
 //! crash.
 
 use super::*;
+use crate::commit_log::scan::with_verifier;
 
 impl ConsumeQueueStore {
     /// Returns the queue in `slot`. On first use, reads the queue's files and repairs their entries
@@ -206,8 +207,8 @@ impl ConsumeQueueStore {
         let checkpointed_range = self.checkpointed_ranges.lock().get(&key).copied();
         let checkpointed_end = checkpointed_range.map_or(0, |range| range.max_offset);
 
-        // A power cut can lose pages in the middle of a file. Those pages read as zeros, which can
-        // mislead the binary search above. So check the unit before `end`, and move `end` back
+        // A power cut can lose pages in the middle of a file. The lost pages read as zeros, which
+        // can mislead the binary search above. So check the unit before `end`, and move `end` back
         // until that unit is valid.
         while end > first {
             if let Some(unit) = self.read_unit_from_file(queue, end - 1)? {
@@ -220,8 +221,9 @@ impl ConsumeQueueStore {
                 // given up. Otherwise a new message would get the same offset.
                 let position = unit.phy_offset as u64;
                 let is_record_gone = || {
-                    self.log
-                        .with_verifier(position, |verifier| verifier.is_corrupted_or_lost(position))
+                    with_verifier(&self.log, position, |verifier| {
+                        verifier.is_corrupted_or_lost(position)
+                    })
                 };
                 if end <= checkpointed_end && (unit.is_filler() || (is_in_log && is_record_gone()?))
                 {
