@@ -29,7 +29,7 @@ use crate::commit_log::frame::{FRAME_HEADER, RaftFrameHeader, frame_at};
 use crate::commit_log::record::{HeaderCheck, StoredRecord};
 use crate::commit_log::scan::{is_valid_scan_start, scan, with_verifier};
 use crate::commit_log::segment::CommitLogSegments;
-use crate::commit_log::verify::{LogVerifier, MAX_ITEM_BYTES, ReadAt};
+use crate::commit_log::verify::{LogVerifier, MAX_ITEM_BYTES};
 use crate::commit_log::{frame, lmq, quarantine, record};
 use crate::config::StoreConfig;
 use crate::consume_queue::queue_table::CheckpointedRanges;
@@ -97,8 +97,14 @@ fn known_min_end(
     if previous_stop.was_clean {
         let known_end = match saved_offsets {
             Some(offsets) => offsets.dispatched_phy_offset,
-            None => end_of_own_records(log, min_end_by_files.saturating_sub(1))
-                .map_err(|e| StoreError::io("read", log.dir(), e))?,
+            None => {
+                let file_start = min_end_by_files.saturating_sub(1);
+                let file_end = file_start + log.segment_size();
+                with_verifier(log, file_end, |verifier| {
+                    end_of_own_records(verifier, file_start)
+                })
+                .map_err(|e| StoreError::io("read", log.dir(), e))?
+            }
         };
         return Ok(known_end.max(min_end_by_files));
     }
@@ -141,11 +147,8 @@ fn known_frames_end(
 /// normally still belongs to the log. But Apache's broker may have truncated the log since, and
 /// that broker leaves the removed records in place. A removed record is recognized by its store
 /// time, which is earlier than that of the record before it.
-fn end_of_own_records(log: &CommitLogSegments, start: u64) -> io::Result<u64> {
-    let read_at: ReadAt<'_> = &|position, buffer| log.read(position, buffer);
-    let file_end = start + log.segment_size();
-    let mut verifier = LogVerifier::new(read_at, log.segment_size(), file_end);
-
+fn end_of_own_records(verifier: &mut LogVerifier<'_>, start: u64) -> io::Result<u64> {
+    let file_end = verifier.segment_end(start);
     let mut end = start;
     let mut last_timestamp = i64::MIN;
     loop {
@@ -383,7 +386,7 @@ fn is_last_record_corrupted(
             || has_synced_part(log, offsets)?;
 
     // A log that has only zeros there may be an older copy of this log.
-    let is_corrupted = with_verifier(log, record.end, |verifier| {
+    let is_corrupted = with_verifier(log, record.end + MAX_ITEM_BYTES, |verifier| {
         let bytes = verifier.bytes(record.start..record.end.min(record.start + MAX_ITEM_BYTES))?;
         let has_data = bytes.iter().any(|byte| *byte != 0);
         Ok(has_data && verifier.is_corrupted_or_lost(record.start)?)
@@ -849,7 +852,7 @@ impl Recovery<'_> {
             return Ok(None);
         }
 
-        let store_timestamp = with_verifier(self.log, phy_offset, |verifier| {
+        let store_timestamp = with_verifier(self.log, phy_offset + MAX_ITEM_BYTES, |verifier| {
             let intact_header = verifier
                 .unverified_record(phy_offset)?
                 .filter(|bytes| HeaderCheck::of(bytes) != HeaderCheck::Corrupted);

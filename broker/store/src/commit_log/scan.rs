@@ -129,18 +129,16 @@ fn next_after_corruption(
     position: u64,
 ) -> Result<Option<u64>, StoreError> {
     let known_end = log.known_min_end();
-    let read_at: ReadAt<'_> = &|position, buffer| log.read(position, buffer);
-    let mut verifier = LogVerifier::new(read_at, log.segment_size(), log.last_end());
-
     let mut from = position + 1;
     while from < known_end
         && let Some(segment) = log.at(from)
     {
         // The record that contains `known_end` may be the corrupted one, so search past its end.
         let search_end = segment.end().min(known_end + MAX_ITEM_BYTES);
-        let candidate = verifier
-            .find_item(from..search_end)
-            .map_err(|e| StoreError::io("read", &segment.path, e))?;
+        let candidate = with_verifier(log, log.last_end(), |verifier| {
+            verifier.find_item(from..search_end)
+        })
+        .map_err(|e| StoreError::io("read", &segment.path, e))?;
 
         match candidate {
             Some(next) if is_valid_scan_start(log, next)? => {
@@ -174,14 +172,13 @@ fn has_only_corrupted_bodies(frame: &RaftFrameHeader, bytes: &[u8]) -> bool {
     frame.kind == RaftFrameHeader::RECORDS && has_corrupted_body && position == frame.end()
 }
 
-/// Calls `work` with a verifier that can read every record that starts at or before `position`.
+/// Calls `work` with a verifier of the log's files that reads up to the position `end`.
 pub(crate) fn with_verifier<T>(
     log: &CommitLogSegments,
-    position: u64,
+    end: u64,
     work: impl FnOnce(&mut LogVerifier<'_>) -> io::Result<T>,
 ) -> io::Result<T> {
     let read_at: ReadAt<'_> = &|position, buffer| log.read(position, buffer);
-    let end = position + MAX_ITEM_BYTES;
     work(&mut LogVerifier::new(read_at, log.segment_size(), end))
 }
 

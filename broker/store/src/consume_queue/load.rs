@@ -3,6 +3,7 @@
 
 use super::*;
 use crate::commit_log::scan::with_verifier;
+use crate::commit_log::verify::MAX_ITEM_BYTES;
 
 impl ConsumeQueueStore {
     /// Returns the queue in `slot`. On first use, reads the queue's files and repairs their entries
@@ -221,7 +222,7 @@ impl ConsumeQueueStore {
                 // given up. Otherwise a new message would get the same offset.
                 let position = unit.phy_offset as u64;
                 let is_record_gone = || {
-                    with_verifier(&self.log, position, |verifier| {
+                    with_verifier(&self.log, position + MAX_ITEM_BYTES, |verifier| {
                         verifier.is_corrupted_or_lost(position)
                     })
                 };

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use crate::commit_log::corruption::{CorruptionListener, CorruptionReport, RangeState};
 use crate::commit_log::record::{self, StoredRecord};
-use crate::commit_log::verify::{LogVerifier, MAX_ITEM_BYTES, ReadAt};
+use crate::commit_log::scan::with_verifier;
+use crate::commit_log::verify::{LogVerifier, MAX_ITEM_BYTES};
 use crate::consume_queue::{ConsumeQueue, CqUnit};
 use crate::error::{ReadError, StoreError};
 use crate::store::MessageStore;
@@ -91,11 +92,7 @@ impl MessageStore {
         work: impl FnOnce(&mut LogVerifier<'_>, u64) -> io::Result<T>,
     ) -> io::Result<T> {
         let end = self.verifiable_end();
-        let read_at: ReadAt<'_> = &|position, buffer| self.log.read(position, buffer);
-        work(
-            &mut LogVerifier::new(read_at, self.log.segment_size(), end),
-            end,
-        )
+        with_verifier(&self.log, end, |verifier| work(verifier, end))
     }
 
     /// Returns the corrupted range that contains `position`, and lists it for repair. Returns
@@ -351,14 +348,13 @@ impl MessageStore {
 
         // Read up to the written offset, not just up to `verifiable_end`. A slave adds a unit to
         // its queue shortly before `verifiable_end` advances past the unit's record.
-        let read_at: ReadAt<'_> = &|position, buffer| self.log.read(position, buffer);
-        let mut verifier =
-            LogVerifier::new(read_at, self.log.segment_size(), self.written_offset());
-        let bytes = verifier.unverified_record(unit.phy_offset as u64)?;
-        Ok(bytes.is_some_and(|bytes| {
-            bytes.len() == unit.size as usize
-                && record::is_in_queue(bytes, queue.topic(), queue.queue_id())
-        }))
+        with_verifier(&self.log, self.written_offset(), |verifier| {
+            let bytes = verifier.unverified_record(unit.phy_offset as u64)?;
+            Ok(bytes.is_some_and(|bytes| {
+                bytes.len() == unit.size as usize
+                    && record::is_in_queue(bytes, queue.topic(), queue.queue_id())
+            }))
+        })
     }
 
     /// Whether the record before `offset` is still in the log. If so, the record at `offset` cannot
