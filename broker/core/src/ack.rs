@@ -332,6 +332,7 @@ impl SendResponseEncoder {
         match &ack.payload {
             SendAckPayload::Message => {}
             SendAckPayload::Batch(other_offsets) => {
+                ids.reserve(other_offsets.len() * (ids.len() + 1));
                 for offset in other_offsets {
                     ids.push(',');
                     self.push_id(ids, *offset);

@@ -214,8 +214,7 @@ impl<'a> BackloggedSend<'a> {
             backlogs.in_flight.add(self.user, self.in_flight, request);
         }
 
-        let record_bytes = (end_phy_offset - appended.phy_offset) as usize;
-        self.count_records(end_phy_offset, record_bytes);
+        self.count_records(end_phy_offset, appended.record_bytes() as usize);
     }
 
     /// Counts records of `bytes` bytes that were appended for the user, and end at `end_phy_offset`.

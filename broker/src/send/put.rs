@@ -72,6 +72,9 @@ const MAX_BATCH_MESSAGES: usize = 65_536;
 /// other connections meanwhile. Such a batch can have so many messages that appending them takes
 /// tens of milliseconds.
 const LARGE_BATCH_BYTES: usize = 128 << 10;
+/// A batch with more messages than this is appended in slices of this size, so that other producers
+/// wait for one slice at most. A stock client's batch of 1 MiB fits into one slice.
+const BATCH_SLICE_MESSAGES: usize = 16_384;
 /// The two bits of `sysFlag` that mark a message of a transaction.
 const TRANSACTION_BITS: i32 = 0xC;
 
@@ -787,7 +790,7 @@ impl<'a> MessageAppender<'a> {
         slot.map_err(|_| RequestError::illegal_delivery_time(limits.max_delay_ms))
     }
 
-    /// Checks all messages of a batch, and appends them together to one queue. If any message is
+    /// Checks all messages of a batch, and then appends them to one queue. If any message is
     /// illegal, the whole batch is rejected.
     ///
     /// The request's body holds the encoded messages, each with its own flag, body and properties.
@@ -816,6 +819,7 @@ impl<'a> MessageAppender<'a> {
         // message after the other.
         let mut entries: SmallVec<BatchEntry<'_>, 16> = SmallVec::new();
         let mut light_queue_counter = LightQueueCounter::default();
+        let mut has_light_queues = false;
         for decoded in batch_messages(request.body) {
             let message =
                 decoded.map_err(|e| illegal_batch(format!("the batch cannot be read: {e}")))?;
@@ -846,6 +850,7 @@ impl<'a> MessageAppender<'a> {
             // `choose_light_queues` records those queues in the properties of a single message. So
             // split this message's properties off the buffer, and append them again afterwards.
             if scanned.is_multi_dispatch || topic.is_lite_parent {
+                has_light_queues = true;
                 let mut properties = buffer.split_off(properties_start);
                 scanned = self.choose_light_queues(
                     request,
@@ -900,12 +905,19 @@ impl<'a> MessageAppender<'a> {
         // The batch does not wait for the store if all its messages have the property `WAIT=false`.
         let skips_store_wait = entries.iter().all(|entry| entry.scanned.skips_store_wait);
 
-        let appended = self.append(&messages)?;
-        for message in &messages {
-            quotas::charge_index_entries(self.broker, request.principal(), &topic, message);
-        }
+        // The store may refuse a slice because of its light queues or its keys, however often the
+        // producer retries. Append such a batch as a whole, so that a refusal stores nothing.
+        let is_sliced = messages.len() > BATCH_SLICE_MESSAGES
+            && !has_light_queues
+            && !messages.iter().any(PutMessage::has_many_keys);
+        let slice_len = if is_sliced {
+            BATCH_SLICE_MESSAGES
+        } else {
+            messages.len()
+        };
+
+        let appended = self.append_batch(request.principal(), &topic, &messages, slice_len)?;
         drop(messages);
-        self.record_stats(&topic, &appended);
 
         // Only the producer of a timer message or a half message gets a handle, and a batch has
         // neither.
@@ -1019,9 +1031,68 @@ impl<'a> MessageAppender<'a> {
             .map_err(|e| self.map_put_error(&e))
     }
 
+    /// Appends the messages of a batch in slices of `slice_len` messages. The messages of other
+    /// producers can end up between two slices.
+    ///
+    /// If a later slice fails, the earlier ones stay in the log, and the error says so.
+    fn append_batch(
+        &self,
+        sender: &Principal,
+        topic: &Topic,
+        messages: &[PutMessage<'_>],
+        slice_len: usize,
+    ) -> Result<AppendResult, RequestError> {
+        let append_slice = |slice: &[PutMessage<'_>]| {
+            let appended = self.append(slice)?;
+            for message in slice {
+                quotas::charge_index_entries(self.broker, sender, topic, message);
+            }
+            self.record_stats(topic, &appended);
+            Ok::<_, RequestError>(appended)
+        };
+
+        let (first_slice, rest) = messages.split_at(slice_len);
+        let mut batch = append_slice(first_slice)?;
+
+        for slice in rest.chunks(slice_len) {
+            // Write the previous slice now, because the next producer would have to wait for it.
+            self.broker.store.drive();
+
+            let appended = match append_slice(slice) {
+                Ok(appended) => appended,
+                Err(error) => return Err(self.abandon_batch(sender, &batch, &error)),
+            };
+            batch.end_phy_offset = appended.end_phy_offset;
+            batch.records.extend(appended.records);
+        }
+        Ok(batch)
+    }
+
+    /// Handles a batch of which only the slices in `stored` were appended. Counts them toward the
+    /// sender's backlog, and returns the error for the response.
+    #[cold]
+    fn abandon_batch(
+        &self,
+        sender: &Principal,
+        stored: &AppendResult,
+        error: &RequestError,
+    ) -> RequestError {
+        if let Some(send) = BackloggedSend::of(self.broker, self.config, sender) {
+            send.count_records(stored.end_phy_offset, stored.record_bytes() as usize);
+        }
+
+        // The code and the flags of `error` say that nothing was stored, so the broker might serve
+        // the whole request again. Return a new error instead.
+        RequestError::system_error(format!(
+            "the first {} messages of the batch may be stored, but the others are not: {}",
+            stored.records.len(),
+            error.remark
+        ))
+    }
+
     /// Adds appended messages to the statistics of this topic.
     fn record_stats(&self, topic: &Topic, appended: &AppendResult) {
-        let bytes: u64 = appended.records.iter().map(|r| u64::from(r.size)).sum();
+        let bytes = appended.record_bytes();
         let messages = appended.records.len() as u64;
         let stats = &self.broker.node.stats;
         stats.put(topic.stats(stats), messages, bytes);

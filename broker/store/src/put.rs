@@ -92,6 +92,17 @@ pub struct AppendResult {
     pub records: SmallVec<AppendedRecord, 4>,
 }
 
+impl AppendResult {
+    /// The total size of the [records](Self::records) in bytes.
+    #[inline]
+    pub fn record_bytes(&self) -> u64 {
+        self.records
+            .iter()
+            .map(|record| u64::from(record.size))
+            .sum()
+    }
+}
+
 /// A record that became visible to consumers.
 #[derive(Clone)]
 pub struct DispatchedMessage {

@@ -19,6 +19,7 @@ mod full_disk;
 mod grpc;
 mod ha;
 mod jvm_options;
+mod large_batches;
 mod large_metadata;
 mod limits;
 mod lite;

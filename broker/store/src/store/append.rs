@@ -189,8 +189,8 @@ impl MessageStore {
     #[inline]
     fn check_index_backlog(&self, messages: &[PutMessage<'_>]) -> Result<(), PutError> {
         let pending_keys = self.index.as_ref().map_or(0, IndexService::pending);
-        let has_many_keys = |message: &PutMessage<'_>| keys_of(message).nth(FEW_KEYS).is_some();
-        if pending_keys > INDEX_BACKLOG_THRESHOLD && messages.iter().any(has_many_keys) {
+        if pending_keys > INDEX_BACKLOG_THRESHOLD && messages.iter().any(PutMessage::has_many_keys)
+        {
             return Err(PutError::Busy("too many keys wait to be indexed"));
         }
         Ok(())
@@ -545,6 +545,13 @@ impl MessageStore {
         self.appended_offset.store(new_end, Ordering::Release);
         self.debug_check_watermarks();
         Ok(new_end)
+    }
+}
+
+impl PutMessage<'_> {
+    /// Whether the message has so many keys that it is refused while the index has a backlog.
+    pub fn has_many_keys(&self) -> bool {
+        keys_of(self).nth(FEW_KEYS).is_some()
     }
 }
 
