@@ -89,13 +89,12 @@ impl Disk for SimulatedDisk {
         let mut at = position;
         let write = self.writes.fetch_add(1, Ordering::Relaxed);
 
-        while !before.is_empty() {
-            let len = before
-                .len()
-                .min((SECTOR_BYTES - at % SECTOR_BYTES) as usize);
-            let rest = before.split_off(len);
-            known.replaced.push((at, before, write));
-            (at, before) = (at + len as u64, rest);
+        let mut rest = before.as_slice();
+        while !rest.is_empty() {
+            let len = rest.len().min((SECTOR_BYTES - at % SECTOR_BYTES) as usize);
+            known.replaced.push((at, rest[..len].to_vec(), write));
+            rest = &rest[len..];
+            at += len as u64;
         }
 
         RealDisk.write_at(file, buffers, position)
