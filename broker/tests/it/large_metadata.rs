@@ -223,9 +223,7 @@ async fn a_slave_copies_tables_larger_than_a_frame() {
 #[test]
 fn a_broker_says_why_it_is_not_registered() {
     let dir = tempfile::tempdir().unwrap();
-    let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let port = closed.local_addr().unwrap().port();
-    drop(closed);
+    let port = harness::free_port();
     let conf = dir.path().join("broker.conf");
     let text = format!(
         "namesrvAddr=\"127.0.0.1:{port};10.0.0.1\"\nbindAddress=127.0.0.1\nbrokerIP1=127.0.0.1\nlistenPort=0\nhttpPort=0\nstorePathRootDir={}\n",

@@ -947,12 +947,8 @@ async fn probes_say_why_a_broker_is_not_ready() {
 
     alone.shutdown().await;
     assert!(alone.ready().is_err());
-    let nobody = std::net::TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap();
     let lost = BrokerConfig {
-        namesrv_addr: nobody.to_string(),
+        namesrv_addr: format!("127.0.0.1:{}", harness::free_port()),
         ..config(directory.path(), "lost", None)
     };
     let lost = Broker::start(BrokerSettings::new(lost).unwrap())

@@ -562,11 +562,7 @@ fn get(address: SocketAddr, path: &str) -> String {
 
 #[tokio::test]
 async fn a_default_probe_port_in_use_does_not_prevent_startup() {
-    let free = std::net::TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap()
-        .port();
+    let free = harness::free_port();
     let first = TestNameServer::start(|c| {
         c.http_port = free;
         c.http_port_by_default = true;

@@ -5,7 +5,7 @@
 //! that is created for the drill. No client and no other broker can therefore reach it.
 
 use std::fs::{self, File};
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
@@ -414,7 +414,7 @@ impl DrillBroker {
         member_id: Option<&str>,
         name_servers: &str,
         user: &security::SecretData,
-    ) -> Result<Vec<(&'static str, String)>> {
+    ) -> Vec<(&'static str, String)> {
         let mut settings = vec![
             ("brokerName", NAME.to_owned()),
             ("namesrvAddr", name_servers.to_owned()),
@@ -430,26 +430,25 @@ impl DrillBroker {
         ];
 
         // Even a lone dledger member needs a peer address, and credentials for requests between
-        // members. The `TcpListener` serves only to find a free port, and is closed at once.
+        // members. Nobody connects to that address, so any port will do.
         if let Some(id) = member_id {
-            let free_address = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
             let account = json!({"accessKey": NAME, "secretKey": user[security::PASSWORD]});
             settings.extend([
                 (security::BROKERS_USER, account.to_string()),
                 ("enableDLegerCommitLog", "true".to_owned()),
                 ("dLegerGroup", NAME.to_owned()),
                 ("dLegerSelfId", id.to_owned()),
-                ("dLegerPeers", format!("{id}-{free_address}")),
+                ("dLegerPeers", format!("{id}-{}:0", Ipv4Addr::LOCALHOST)),
             ]);
         }
-        Ok(settings)
+        settings
     }
 
     /// Starts a broker process on the restored `store`. `member_id` is set if the store comes from
     /// a dledger group. The broker then forms a group of one, with that id.
     fn start(store: &Path, member_id: Option<&str>, name_servers: &str) -> Result<Self> {
         let user = security::user(NAME, crate::state::secrets::random()?);
-        let environment = Self::config(store, member_id, name_servers, &user)?
+        let environment = Self::config(store, member_id, name_servers, &user)
             .into_iter()
             .map(|(key, value)| (environment_name(key), value));
 

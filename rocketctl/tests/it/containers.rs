@@ -3,7 +3,7 @@
 
 use std::fs;
 use std::io::{Read as _, Write as _};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::process::Child;
 
 use k8s_openapi::api::core::v1::PodSpec;
@@ -100,10 +100,7 @@ impl ContainerProcess {
                 .map_or_else(|| value.to_owned(), |path| path.display().to_string())
                 .replace("$(POD_NAME)", POD)
         };
-        let address = TcpListener::bind("127.0.0.1:0")
-            .unwrap()
-            .local_addr()
-            .unwrap();
+        let address = SocketAddr::from(([127, 0, 0, 1], harness::free_port()));
         let mut command = Command::new(env!("CARGO_BIN_EXE_rocketctl"));
         command.env_clear().stdout(Stdio::null());
 
