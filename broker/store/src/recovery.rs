@@ -29,7 +29,7 @@ use crate::commit_log::frame::{FRAME_HEADER, RaftFrameHeader, frame_at};
 use crate::commit_log::record::{HeaderCheck, StoredRecord};
 use crate::commit_log::scan::{is_valid_scan_start, scan, with_verifier};
 use crate::commit_log::segment::CommitLogSegments;
-use crate::commit_log::verify::{LogVerifier, MAX_ITEM_BYTES};
+use crate::commit_log::verify::MAX_ITEM_BYTES;
 use crate::commit_log::{frame, lmq, quarantine, record};
 use crate::config::StoreConfig;
 use crate::consume_queue::queue_table::CheckpointedRanges;
@@ -97,14 +97,8 @@ fn known_min_end(
     if previous_stop.was_clean {
         let known_end = match saved_offsets {
             Some(offsets) => offsets.dispatched_phy_offset,
-            None => {
-                let file_start = min_end_by_files.saturating_sub(1);
-                let file_end = file_start + log.segment_size();
-                with_verifier(log, file_end, |verifier| {
-                    end_of_own_records(verifier, file_start)
-                })
-                .map_err(|e| StoreError::io("read", log.dir(), e))?
-            }
+            None => end_of_own_records(log, min_end_by_files.saturating_sub(1))
+                .map_err(|e| StoreError::io("read", log.dir(), e))?,
         };
         return Ok(known_end.max(min_end_by_files));
     }
@@ -147,30 +141,32 @@ fn known_frames_end(
 /// normally still belongs to the log. But Apache's broker may have truncated the log since, and
 /// that broker leaves the removed records in place. A removed record is recognized by its store
 /// time, which is earlier than that of the record before it.
-fn end_of_own_records(verifier: &mut LogVerifier<'_>, start: u64) -> io::Result<u64> {
-    let file_end = verifier.segment_end(start);
+fn end_of_own_records(log: &CommitLogSegments, start: u64) -> io::Result<u64> {
+    let file_end = start + log.segment_size();
     let mut end = start;
     let mut last_timestamp = i64::MIN;
-    loop {
-        let next_start = match verifier.item_end(end)? {
-            Some(_) => Some(end),
-            None => verifier.find_item(end..file_end.min(end + 2 * MAX_ITEM_BYTES))?,
-        };
-        let Some(next_start) = next_start else {
-            return Ok(end);
-        };
+    with_verifier(log, file_end, |verifier| {
+        loop {
+            let next_start = match verifier.item_end(end)? {
+                Some(_) => Some(end),
+                None => verifier.find_item(end..file_end.min(end + 2 * MAX_ITEM_BYTES))?,
+            };
+            let Some(next_start) = next_start else {
+                return Ok(end);
+            };
 
-        let record = verifier
-            .unverified_record(next_start)?
-            .filter(|bytes| HeaderCheck::of(bytes) == HeaderCheck::Intact)
-            .and_then(|bytes| StoredRecord::parse(bytes, false))
-            .filter(|record| next_start == end || record.store_timestamp >= last_timestamp);
-        let Some(record) = record else {
-            return Ok(end);
-        };
-        end = next_start + record.size as u64;
-        last_timestamp = record.store_timestamp;
-    }
+            let record = verifier
+                .unverified_record(next_start)?
+                .filter(|bytes| HeaderCheck::of(bytes) == HeaderCheck::Intact)
+                .and_then(|bytes| StoredRecord::parse(bytes, false))
+                .filter(|record| next_start == end || record.store_timestamp >= last_timestamp);
+            let Some(record) = record else {
+                return Ok(end);
+            };
+            end = next_start + record.size as u64;
+            last_timestamp = record.store_timestamp;
+        }
+    })
 }
 
 /// Finds the last log file that begins with a record, and returns the position after the file's

@@ -1,6 +1,5 @@
 //! Sequential reads of the log, for recovery and for rebuilding a queue.
 
-use std::io;
 use std::ops::Range;
 
 use crate::commit_log::frame::{FRAME_HEADER, RaftFrameHeader, begins_frame, frame_at};
@@ -130,29 +129,30 @@ fn next_after_corruption(
 ) -> Result<Option<u64>, StoreError> {
     let known_end = log.known_min_end();
     let mut from = position + 1;
-    while from < known_end
-        && let Some(segment) = log.at(from)
-    {
-        // The record that contains `known_end` may be the corrupted one, so search past its end.
-        let search_end = segment.end().min(known_end + MAX_ITEM_BYTES);
-        let candidate = with_verifier(log, log.last_end(), |verifier| {
-            verifier.find_item(from..search_end)
-        })
-        .map_err(|e| StoreError::io("read", &segment.path, e))?;
+    with_verifier(log, log.last_end(), |verifier| {
+        while from < known_end
+            && let Some(segment) = log.at(from)
+        {
+            // The record that contains `known_end` may be the corrupted one, so search past its end.
+            let search_end = segment.end().min(known_end + MAX_ITEM_BYTES);
+            let candidate = verifier
+                .find_item(from..search_end)
+                .map_err(|e| StoreError::io("read", &segment.path, e))?;
 
-        match candidate {
-            Some(next) if is_valid_scan_start(log, next)? => {
-                list_corruption(log, position..next);
-                log.corrupted_ranges.mark_skipped(position..next);
-                return Ok(Some(next));
+            match candidate {
+                Some(next) if is_valid_scan_start(log, next)? => {
+                    list_corruption(log, position..next);
+                    log.corrupted_ranges.mark_skipped(position..next);
+                    return Ok(Some(next));
+                }
+                // A scan cannot continue at this item, for example because it is padding and the next
+                // file does not begin with a valid record. Keep searching.
+                Some(next) => from = next + 1,
+                None => from = search_end,
             }
-            // A scan cannot continue at this item, for example because it is padding and the next
-            // file does not begin with a valid record. Keep searching.
-            Some(next) => from = next + 1,
-            None => from = search_end,
         }
-    }
-    Ok(None)
+        Ok(None)
+    })
 }
 
 /// Whether the frame in `bytes` consists of records with intact headers, of which at least one has a
@@ -176,8 +176,8 @@ fn has_only_corrupted_bodies(frame: &RaftFrameHeader, bytes: &[u8]) -> bool {
 pub(crate) fn with_verifier<T>(
     log: &CommitLogSegments,
     end: u64,
-    work: impl FnOnce(&mut LogVerifier<'_>) -> io::Result<T>,
-) -> io::Result<T> {
+    work: impl FnOnce(&mut LogVerifier<'_>) -> T,
+) -> T {
     let read_at: ReadAt<'_> = &|position, buffer| log.read(position, buffer);
     work(&mut LogVerifier::new(read_at, log.segment_size(), end))
 }

@@ -144,7 +144,7 @@ impl<'a> LogVerifier<'a> {
     }
 
     /// The end of the segment that contains `position`.
-    pub(crate) fn segment_end(&self, position: u64) -> u64 {
+    fn segment_end(&self, position: u64) -> u64 {
         position - position % self.segment_size + self.segment_size
     }
 

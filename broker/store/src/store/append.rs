@@ -84,7 +84,7 @@ impl MessageStore {
         let bytes = result.as_mut().ok().map(|appended| {
             appended.records.pop();
             appended.records.drain(..before.len());
-            appended.records.iter().map(|r| u64::from(r.size)).sum()
+            appended.record_bytes()
         });
         self.count_puts(messages.len(), bytes);
         result
