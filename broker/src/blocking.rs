@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use broker_core::BrokerState;
 use broker_core::state::BlockingPool;
+use tokio::sync::OwnedSemaphorePermit;
 
 use crate::authorization::Principal;
 use crate::request_error::{RequestError, busy};
@@ -36,10 +37,22 @@ pub(crate) async fn run_on<T: Send + 'static>(
     user: Option<&Arc<str>>,
     work: impl FnOnce(&Arc<BrokerState>) -> Result<T, RequestError> + Send + 'static,
 ) -> Result<T, RequestError> {
+    run_with_permit(pool, broker, user, None, work).await
+}
+
+/// Like [`run_on`], but the work is never refused if it has a `permit`. See
+/// [`BlockingPool::run_with_permit`].
+pub(crate) async fn run_with_permit<T: Send + 'static>(
+    pool: &BlockingPool,
+    broker: &Arc<BrokerState>,
+    user: Option<&Arc<str>>,
+    permit: Option<OwnedSemaphorePermit>,
+    work: impl FnOnce(&Arc<BrokerState>) -> Result<T, RequestError> + Send + 'static,
+) -> Result<T, RequestError> {
     let state = Arc::clone(broker);
     let (sender, result) = tokio::sync::oneshot::channel();
     let job = move || drop(sender.send(work(&state)));
-    let is_queued = pool.run_for(user, job);
+    let is_queued = pool.run_with_permit(user, permit, job);
     if !is_queued {
         return Err(busy());
     }

@@ -15,7 +15,7 @@ use remoting::RemotingClient;
 use runtime::event_loop::EventLoop;
 use runtime::sync::{Condvar, Mutex};
 use store::{CommitLogWatermarks, MessageStore, PutError};
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use crate::ack::{PendingSendAckTable, SendAckLevel, SendResponseEncoder};
 use crate::client::rebalance_lock::RebalanceLockManager;
@@ -370,9 +370,21 @@ impl BlockingPool {
     /// many tasks are waiting, in the whole pool or for this user.
     #[must_use]
     pub fn run_for(&self, user: Option<&Arc<str>>, work: impl FnOnce() + Send + 'static) -> bool {
+        self.run_with_permit(user, None, work)
+    }
+
+    /// Like [`Self::run_for`], but never refuses a task that has a `permit`, because the permit's
+    /// semaphore already limits the number of such tasks. The task holds the permit until it ends.
+    #[must_use]
+    pub fn run_with_permit(
+        &self,
+        user: Option<&Arc<str>>,
+        permit: Option<OwnedSemaphorePermit>,
+        work: impl FnOnce() + Send + 'static,
+    ) -> bool {
         let place = match self.tasks.try_take(user, 1) {
             Some(place) => place,
-            None if self.tasks.held_by(user) < GUARANTEED_BLOCKING_TASKS => {
+            None if permit.is_some() || self.tasks.held_by(user) < GUARANTEED_BLOCKING_TASKS => {
                 self.tasks.charge(user, 1)
             }
             None => return false,
@@ -385,9 +397,9 @@ impl BlockingPool {
                 Some(user_permits) => Some(user_permits.acquire_owned().await),
                 None => None,
             };
-            let permit = permits.acquire_owned().await;
+            let thread_permit = permits.acquire_owned().await;
             let task = runtime::task::spawn_blocking(move || {
-                let _permits = (permit, user_permit);
+                let _permits = (permit, thread_permit, user_permit);
                 work();
             });
             let _ = task.await;

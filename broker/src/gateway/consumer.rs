@@ -25,7 +25,7 @@ use super::trace::is_ok;
 use super::{GrpcCaller, GrpcGateway, filter_of, group_of};
 use crate::append::group_commit::DurabilityRequirement;
 use crate::authorization::Authorized;
-use crate::blocking::run_blocking;
+use crate::blocking::run_with_permit;
 use crate::forward::{ForwardPolicy, MasterLink};
 use crate::pop::consume_request::ConsumeAuthorizationRequest;
 use crate::pop::leases::{self, InvisibleTimeChange, PopAckOutcome, PoppedMessageId};
@@ -686,8 +686,9 @@ impl GrpcGateway {
 
         // Copy and acknowledge in one blocking task, which finishes even if the client stops
         // waiting. The task holds `turn`, so that the next send-back waits until it has finished.
-        let move_task = run_blocking(&self.broker, &caller.principal, move |broker| {
-            let _turn = turn;
+        let pool = &self.broker.pools.admin_requests;
+        let user = caller.principal.user_name();
+        let move_task = run_with_permit(pool, &self.broker, user, turn, move |broker| {
             Self::copy_to_dlq_and_acknowledge(broker, &subject, &handle)
         });
 

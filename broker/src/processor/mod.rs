@@ -801,11 +801,7 @@ fn serve_within_retry_quota(
 
         // The job holds `turn`, so that the next send-back waits until this one is served.
         let pool = &broker.pools.admin_requests;
-        let is_accepted = pool.run_for(principal.user_name(), move || {
-            let _turn = turn;
-            serve();
-        });
-        if !is_accepted {
+        if !pool.run_with_permit(principal.user_name(), turn, serve) {
             refuse();
         }
     });

@@ -212,15 +212,15 @@ async fn without_users_clients_get_all_connections_and_servers_still_connect() {
 }
 
 /// Tasks that keep their threads until this value is dropped.
-struct HeldTasks {
-    accepted_count: usize,
+pub(crate) struct HeldTasks {
+    pub(crate) accepted_count: usize,
     started_count: Arc<AtomicUsize>,
     _release: std::sync::mpsc::Sender<()>,
 }
 
 impl HeldTasks {
     /// Submits up to `count` tasks of `user` to `pool`, and stops at the first refusal.
-    fn start(pool: &BlockingPool, user: Option<&str>, count: usize) -> Self {
+    pub(crate) fn start(pool: &BlockingPool, user: Option<&str>, count: usize) -> Self {
         let (release, released) = std::sync::mpsc::channel::<()>();
         let released = Arc::new(Mutex::new(released));
         let started_count = Arc::<AtomicUsize>::default();

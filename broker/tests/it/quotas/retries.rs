@@ -3,6 +3,7 @@
 use harness::request;
 
 use super::*;
+use crate::shares::HeldTasks;
 
 const RATE: u64 = 10_000;
 /// The body size of the test message. Storing it costs ten seconds of quota.
@@ -31,6 +32,17 @@ fn send_back(position: &str, delay_level: &str) -> RemotingCommand {
         ("delayLevel", delay_level),
     ];
     request(request_code::CONSUMER_SEND_MSG_BACK, &fields)
+}
+
+/// Receives the test message, and returns a request that moves it to the dead-letter topic.
+async fn dead_letter_request(grpc: &GrpcTestClient) -> ForwardMessageToDeadLetterQueueRequest {
+    let message = grpc.receive(poll("g2", "T")).await.unwrap().remove(0);
+    ForwardMessageToDeadLetterQueueRequest {
+        group: Some(Resource::named("g2")),
+        topic: Some(Resource::named("T")),
+        receipt_handle: message.system_properties.unwrap().receipt_handle.unwrap(),
+        ..ForwardMessageToDeadLetterQueueRequest::default()
+    }
 }
 
 fn charged_copies(rig: &QuotaFixture) -> usize {
@@ -107,13 +119,7 @@ async fn a_grpc_dead_letter_over_the_quota_is_delayed_and_then_answered() {
     assert_eq!(noisy.call(send_back(&position, "-1")).await.code, SUCCESS);
 
     let grpc = rig.grpc("noisy", "a").await;
-    let message = grpc.receive(poll("g2", "T")).await.unwrap().remove(0);
-    let request = ForwardMessageToDeadLetterQueueRequest {
-        group: Some(Resource::named("g2")),
-        topic: Some(Resource::named("T")),
-        receipt_handle: message.system_properties.unwrap().receipt_handle.unwrap(),
-        ..ForwardMessageToDeadLetterQueueRequest::default()
-    };
+    let request = dead_letter_request(&grpc).await;
     let begun = Instant::now();
     let response: ForwardMessageToDeadLetterQueueResponse =
         grpc.call("ForwardMessageToDeadLetterQueue", request).await;
@@ -198,4 +204,32 @@ async fn new_queue_locks_wait_for_the_quota_where_they_are_logged_and_renewals_d
         assert_eq!(begun.elapsed() > Duration::from_secs(1), is_delayed);
     }
     broker.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_send_back_is_not_refused_while_its_user_has_filled_the_queue_for_threads() {
+    let (rig, position) = with_message().await;
+    rig.limit("noisy", &[(BytesIn, 1_000 * RATE)]).await;
+    let noisy = rig.remoting("noisy");
+    let grpc = rig.grpc("noisy", "a").await;
+    let request = dead_letter_request(&grpc).await;
+
+    let pool = &rig.broker.state.pools.admin_requests;
+    eventually("the pool is idle", async || pool.tasks() == 0).await;
+    let tasks = HeldTasks::start(pool, Some("noisy"), 10_000);
+    let release_tasks = async {
+        let task_count = tasks.accepted_count + 2;
+        eventually("both requests wait", async || pool.tasks() >= task_count).await;
+        drop(tasks);
+    };
+
+    let remoting_call = noisy.call(send_back(&position, "-1"));
+    let grpc_call = grpc.call("ForwardMessageToDeadLetterQueue", request);
+    let (remoting_response, grpc_response, ()) =
+        tokio::join!(remoting_call, grpc_call, release_tasks);
+
+    let grpc_response: ForwardMessageToDeadLetterQueueResponse = grpc_response;
+    assert_eq!(remoting_response.code, SUCCESS);
+    assert_eq!(grpc_response.status.unwrap().code, grpc_code::OK);
+    rig.broker.shutdown().await;
 }
