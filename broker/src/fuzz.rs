@@ -2,11 +2,16 @@
 //! The fuzzer in `tests/fuzz/` calls these functions indefinitely, and this module's tests call
 //! them a limited number of times.
 
+use std::net::SocketAddr;
+
+use broker_core::metadata::topic::TRANS_HALF_TOPIC;
 use broker_raft::entry::HardState;
 use controller::epochs::MasterEpochHistory;
 use controller::member::PersistentReplicaState;
+use protocol::message::{MessageRecord, MessageRecordView};
 
 use crate::append::delivery_time::RecallHandle;
+use crate::append::half_message::{HalfMessage, op_states};
 use crate::append::properties;
 use crate::gateway::messages::TransactionId;
 use crate::replication::dledger::{handshake, log};
@@ -57,9 +62,38 @@ pub fn raft_handshake(bytes: &[u8]) {
     }
 }
 
-/// Checks that scanning message properties does not panic.
+/// Checks that scanning message properties does not panic. Also reads a record with these
+/// properties as the half message and as the op message of a transaction.
 pub fn message_properties(bytes: &[u8]) {
     std::hint::black_box(properties::scan(bytes));
+
+    let host = SocketAddr::from(([127, 0, 0, 1], 10911));
+    let record = MessageRecord {
+        queue_id: 0,
+        flag: 0,
+        queue_offset: 0,
+        physical_offset: 0,
+        sys_flag: 0,
+        born_timestamp: 1,
+        born_host: host,
+        store_timestamp: 1,
+        store_host: host,
+        reconsume_times: 0,
+        prepared_transaction_offset: 0,
+        body: bytes,
+        topic: TRANS_HALF_TOPIC.as_bytes(),
+        properties: bytes,
+    };
+    let mut encoded = Vec::new();
+    if record.encode(&mut encoded).is_err() {
+        return;
+    }
+
+    if let Some(half_message) = HalfMessage::parse(&encoded) {
+        std::hint::black_box(half_message.resumed_properties());
+    }
+    let view = MessageRecordView::parse(&encoded).unwrap_or_else(|e| panic!("{e}"));
+    std::hint::black_box(op_states(&view).count());
 }
 
 /// Checks that a valid recall handle survives a round trip through its encoding.

@@ -2,6 +2,7 @@
 //! in `tests/fuzz/` calls them indefinitely. The tests in this file call them a fixed number of
 //! times.
 
+use crate::filter::FilterCache;
 use crate::filter::sql92::SqlExpression;
 use crate::pop::handle::ReceiptHandle;
 use crate::pop::queue::QueuePopLeases;
@@ -68,12 +69,16 @@ pub fn state_log_record(bytes: &[u8]) {
 }
 
 /// Parses the first line as an SQL92 expression. If it is valid, evaluates it with the remaining
-/// bytes as message properties.
+/// bytes as message properties. Also parses the first line as a list of tags.
 pub fn sql92(bytes: &[u8]) {
     let mut parts = bytes.splitn(2, |byte| *byte == b'\n');
     let text = String::from_utf8_lossy(parts.next().unwrap_or_default());
     if let Ok(expression) = SqlExpression::parse(&text) {
         std::hint::black_box(expression.matches(parts.next().unwrap_or_default()));
+    }
+
+    if let Ok(filter) = FilterCache::default().tags(&text) {
+        std::hint::black_box(filter.exact(&text));
     }
 }
 

@@ -6,6 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use bytes::{Bytes, BytesMut};
 use http::header::{HeaderMap, HeaderValue};
 
+use crate::control_frames::ControlFrameCounter;
 use crate::layout::{self, GrpcRequest};
 use crate::message::*;
 use crate::service::GrpcCallContext;
@@ -57,7 +58,8 @@ pub fn request(bytes: &[u8]) {
 }
 
 /// Checks that a request body yields the same messages whether it arrives whole or byte by byte,
-/// and that no message exceeds the size limit.
+/// and that no message exceeds the size limit. Also reads the bytes as the input of an HTTP/2
+/// connection, whose control frames must be counted the same either way.
 pub fn framing(bytes: &[u8]) {
     const LIMIT: usize = 64;
     let read = |part_bytes: usize| {
@@ -73,6 +75,14 @@ pub fn framing(bytes: &[u8]) {
         Ok::<_, wire::GrpcError>(messages)
     };
     assert_eq!(read(usize::MAX), read(1));
+
+    let count_control_frames = |part_bytes: usize| {
+        let mut counter = ControlFrameCounter::new();
+        let parts = bytes.chunks(part_bytes);
+        let frame_count: usize = parts.map(|part| counter.count(part)).sum();
+        (frame_count, counter.has_too_much_filler())
+    };
+    assert_eq!(count_control_frames(usize::MAX), count_control_frames(1));
 }
 
 /// Decodes `bytes` as a message. If that succeeds, checks that encoding and decoding the message

@@ -18,9 +18,12 @@ use crate::clock::SystemClock;
 use crate::commit_log::record;
 use crate::commit_log::record::{PeekResult, StoredRecord};
 use crate::commit_log::segment::{CommitLogSegments, file_name};
+use crate::commit_log::verify::{read_slice, verify_log};
 use crate::consume_queue::light::LightQueueIndex;
+use crate::consume_queue::lmq_dispatch::{BatchRecordCounts, RecordLmqDispatchPlan};
 use crate::consume_queue::{ConsumeQueueStore, CqUnit, UNIT, queue_table};
 use crate::fs::disk::RealDisk;
+use crate::fs::slot_file::DoubleBufferedFile;
 use crate::index::{IndexService, IndexShutdownKind, PendingIndexEntry};
 use crate::recovery::checkpoint::StoreCheckpointFiles;
 
@@ -30,9 +33,15 @@ const SLOTS: u32 = 7;
 const MAX_INDEX: u32 = 40;
 
 /// Parses `bytes` as one record, and checks that all functions that read records agree about it.
+/// Also searches `bytes` for corrupted records, as if they were a log.
 pub fn record(bytes: &[u8]) {
-    // This must not panic, even if the bytes are not a record.
+    // These calls must not panic, even if the bytes are not a record.
     let _ = record::store_timestamp(bytes);
+    let _ = record::body_range(bytes);
+    let _ = record::is_in_queue(bytes, "t", 0);
+    let _ = record::is_valid_in_queue(bytes, 0, "t", 0);
+    let _ = record::split(bytes).count();
+    verify(bytes);
 
     let parse_with_crc = |bytes| StoredRecord::parse(bytes, true);
     let parse_without_crc = |bytes| StoredRecord::parse(bytes, false);
@@ -70,6 +79,21 @@ pub fn record(bytes: &[u8]) {
     let delay_levels_ms = [1_000, 5_000];
     let _ = record.property("KEYS");
     let _ = record.tags_code(&delay_levels_ms);
+}
+
+/// Checks that each corrupted range that is reported for `log` begins within it.
+fn verify(log: &[u8]) {
+    let log_end = log.len() as u64;
+    let read_at = |position, buffer: &mut [u8]| Ok(read_slice(log, 0, position, buffer));
+    let corruptions = verify_log(&read_at, SEGMENT, 0..log_end).unwrap_or_else(|e| panic!("{e}"));
+
+    for corruption in corruptions {
+        let range = corruption.range;
+        assert!(
+            range.start < range.end && range.start < log_end,
+            "{range:?}"
+        );
+    }
 }
 
 /// A record of queue 0 of the topic `t`.
@@ -122,7 +146,8 @@ fn small_log(dir: &Path) -> (Arc<CommitLogSegments>, Vec<CqUnit>) {
 /// reads, extends and expires the queue.
 ///
 /// The first byte of the input is the `shape`, from which `write_queue_files` chooses the layout
-/// of the files. The rest of the input is their content.
+/// of the files. The rest of the input is their content. It is also read as the properties of a
+/// new message, which may name light queues.
 pub fn queue(bytes: &[u8]) {
     let Some((&shape, content)) = bytes.split_first() else {
         return;
@@ -155,6 +180,16 @@ pub fn queue(bytes: &[u8]) {
         )
     });
     let Ok(queues) = queues else { return };
+
+    let max_light_queues = 100;
+    let batch_counts = Some(&mut BatchRecordCounts::new());
+    let _ = RecordLmqDispatchPlan::from_properties(
+        &queues,
+        max_light_queues,
+        "t",
+        content,
+        batch_counts,
+    );
 
     // The log has one record for each unit, and all records have the same size.
     let log_end = units.len() as u64 * units[0].size as u64;
@@ -327,17 +362,22 @@ pub fn index(bytes: &[u8]) {
     }
 }
 
-/// Decodes the input in two ways: as a table of queues, and as the files `checkpoint` (the first 40
-/// bytes) and `offsets` (the rest). Every value that is decoded successfully must be unchanged
-/// after it is written and read again.
+/// Decodes the input in three ways: as a table of queues without its checksum, as a file with two
+/// slots, and as the files `checkpoint` (the first 40 bytes) and `offsets` (the rest). The last two
+/// files must be unchanged after they are written and read again.
 pub fn checkpoint(bytes: &[u8]) {
-    if let Some(table) = queue_table::decode(bytes) {
+    let _ = queue_table::decode(bytes);
+    if let Some(table) = queue_table::decode(&with_crc(bytes)) {
         // Each queue takes at least 22 bytes in the table, which bounds the number of decoded
         // queues.
         assert!(table.queues.len() <= bytes.len() / 22);
     }
 
     let dir = temp_dir();
+    let slots_path = dir.path().join("slots");
+    write(&slots_path, bytes);
+    let _ = DoubleBufferedFile::read(&slots_path);
+
     let (first, second) = bytes.split_at(bytes.len().min(40));
     let written = fs::write(dir.path().join("checkpoint"), first)
         .and_then(|()| fs::write(dir.path().join("offsets"), second));

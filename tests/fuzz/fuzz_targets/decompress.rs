@@ -1,7 +1,7 @@
 //! In every format, a decompressed body never exceeds the size limit.
 #![cfg_attr(fuzzing, no_main)]
 
-use protocol::compression::decompress;
+use protocol::compression::{decompress, decompress_gzip};
 
 const LIMIT: u64 = 64 * 1024;
 /// An LZ4 frame can ask for buffers of 16 MiB, however short it is.
@@ -15,4 +15,7 @@ fuzz::fuzz_target!(MEMORY, |bytes: &[u8]| {
         let content = decompress(sys_flag, bytes, LIMIT).unwrap_or_default();
         assert!(content.len() as u64 <= LIMIT);
     }
+
+    let content = decompress_gzip(bytes, LIMIT as usize).unwrap_or_default();
+    assert!(content.len() as u64 <= LIMIT);
 });

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use fuzz::fuzz_target;
+use protocol::header::SendMessageRequestHeader;
 use protocol::pull::PullHeader;
 use protocol::send::SendHeader;
 use protocol::{RemotingHeaderView, SerializeType};
@@ -29,5 +30,6 @@ fuzz_target!(|bytes: &[u8]| {
             assert!(std::str::from_utf8(&properties).is_ok());
         }
         let _ = PullHeader::parse(&view);
+        let _ = view.header::<SendMessageRequestHeader>();
     }
 });

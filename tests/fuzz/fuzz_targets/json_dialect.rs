@@ -4,7 +4,8 @@
 
 use fuzz::fuzz_target;
 use protocol::body::{
-    ConsumerRunningInfo, HeartbeatData, RegisterBrokerBody, ResetOffsetBody, TopicRouteData,
+    ConsumerConnection, ConsumerRunningInfo, HeartbeatData, RegisterBrokerBody, ResetOffsetBody,
+    TopicRouteData,
 };
 use protocol::json;
 
@@ -14,10 +15,12 @@ fuzz_target!(fuzz::MemoryLimit::FASTJSON, |bytes: &[u8]| {
         assert!(text.len() < 64 * bytes.len() + (64 << 20));
         assert!(json::parse(text.as_bytes()).is_ok());
     }
+    let _ = json::parse_request(bytes);
     let _ = json::from_request::<HeartbeatData>(bytes);
     let _ = json::from_slice::<TopicRouteData>(bytes);
     let _ = json::from_slice::<ResetOffsetBody>(bytes);
     let _ = json::from_slice::<ConsumerRunningInfo>(bytes);
+    let _ = json::from_slice::<ConsumerConnection>(bytes);
     let _ = RegisterBrokerBody::decode(bytes, false, 409);
     let _ = json::decoding_bytes(bytes);
 });

@@ -2,13 +2,22 @@
 //! are exempt:
 //! - A record that has a short topic, but uses the magic number for long topics.
 //! - A record with a host address whose port does not fit in 16 bits.
+//!
+//! The input is also read as a message id, as the name of a lite topic's queue, and as the body of
+//! a trace message.
 #![cfg_attr(fuzzing, no_main)]
 #![allow(clippy::expect_used, reason = "a fuzz target fails by panicking")]
 
 use fuzz::fuzz_target;
-use protocol::message::{MessageRecord, MessageRecordView, properties, records};
+use protocol::message::{MessageId, MessageRecord, MessageRecordView, properties, records};
+use protocol::{lite, trace};
 
 fuzz_target!(|bytes: &[u8]| {
+    let text = String::from_utf8_lossy(bytes);
+    let _ = MessageId::parse(&text);
+    let _ = lite::parse_queue_name(&text);
+    let _ = trace::decode(&text);
+
     let _ = records(bytes).count();
     let Ok(view) = MessageRecordView::parse(bytes) else {
         return;

@@ -1,5 +1,7 @@
 //! Runs every fuzz target on its seeds, and on inputs that are much longer than those of a fuzzer.
 
+mod enumeration;
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
@@ -35,7 +37,8 @@ macro_rules! targets {
         mod cost_is_linear {
             $(#[test]
             fn $name() {
-                super::check_target(stringify!($name), super::targets::$name::run_target);
+                let seeds = super::seeds(stringify!($name));
+                super::check_target(&seeds, super::targets::$name::run_target);
             })*
         }
     };
@@ -95,11 +98,11 @@ fn every_program_of_this_package_is_a_tested_target() {
     );
 }
 
-fn check_target(name: &str, run_target: fn(&[u8]) -> Cost) {
-    for seed in seeds(name) {
-        run_target(&seed);
+fn check_target(seeds: &[Vec<u8>], run_target: fn(&[u8]) -> Cost) {
+    for seed in seeds {
+        run_target(seed);
 
-        for (start, end) in repeatable_parts(&seed) {
+        for (start, end) in repeatable_parts(seed) {
             let part = &seed[start..end];
             let scaled_to = |bytes: usize| {
                 let repeated = part.repeat(bytes.div_ceil(part.len()));
@@ -118,6 +121,8 @@ fn check_target(name: &str, run_target: fn(&[u8]) -> Cost) {
     }
 }
 
+/// Returns the target's seeds and the common ones. Panics if the target has no seed of its own,
+/// because its cost would then be checked only for input that it rejects.
 fn seeds(target_name: &str) -> Vec<Vec<u8>> {
     let mut seeds = Vec::from(COMMON_SEEDS.map(<[u8]>::to_vec));
 
@@ -130,6 +135,11 @@ fn seeds(target_name: &str) -> Vec<Vec<u8>> {
             seeds.push(fs::read(entry.path()).unwrap());
         }
     }
+
+    assert!(
+        seeds.len() > COMMON_SEEDS.len(),
+        "add a valid input as tests/fuzz/corpus/{target_name}/seed-NAME"
+    );
     seeds
 }
 
@@ -174,9 +184,15 @@ fn a_target_fails_if_it_takes_too_many_steps() {
 #[test]
 #[should_panic = "grows faster than the input"]
 fn quadratic_growth_is_found_even_within_a_generous_limit() {
-    check_target("without_corpus", |input| {
+    check_target(&[b"1".to_vec()], |input| {
         run_within(MemoryLimit::FASTJSON, input, copy_each_suffix)
     });
+}
+
+#[test]
+#[should_panic = "add a valid input"]
+fn a_target_without_a_seed_fails() {
+    seeds("without_corpus");
 }
 
 fn copy_each_suffix(input: &[u8]) {

@@ -7,7 +7,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use super::{SEGMENT, encoded_record, temp_dir, write};
+use super::{SEGMENT, encoded_record, temp_dir, verify, write};
 use crate::commit_log::frame::{
     self, FRAME_HEADER, RaftEntryId, RaftFrameHeader, RaftFramePositionIndex,
 };
@@ -120,9 +120,9 @@ fn write_log(
     log
 }
 
-/// Opens, reads, truncates and restores a Raft log. The fuzz input has three parts: the steps that
-/// describe the entries, the 24 bytes of the file `compacted`, and the frame table of the first log
-/// file.
+/// Opens, reads, truncates, verifies and restores a Raft log. The fuzz input has three parts: the
+/// steps that describe the entries, the 24 bytes of the file `compacted`, and the frame table of
+/// the first log file.
 pub fn raft_log(bytes: &[u8]) {
     let Some((steps, rest)) = split_steps(bytes) else {
         return;
@@ -142,6 +142,7 @@ pub fn raft_log(bytes: &[u8]) {
         written.unwrap_or_else(|e| panic!("{e}"));
     }
     let _ = use_log(&dir);
+    verify(&log);
 
     // Restore a second copy of the log, as from a backup.
     let end = write_log(&restored, steps, RaftFrameHeader::header).len() as u64;
