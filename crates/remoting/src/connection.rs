@@ -875,17 +875,18 @@ impl Connection {
         self.next_opaque.fetch_add(1, Ordering::Relaxed)
     }
 
+    /// Whether a caller is waiting for the response with this `opaque`.
+    fn awaits_response(&self, opaque: i32) -> bool {
+        self.pending_responses.lock().contains_key(&opaque)
+    }
+
     /// Delivers a response to the caller that is waiting for it.
     pub(crate) fn complete(&self, response: RemotingCommand) {
         let waiter = self.pending_responses.lock().remove(&response.opaque);
-        match waiter {
-            Some(waiter) => {
-                // The caller may have stopped waiting meanwhile.
-                let _ = waiter.send(response);
-            }
-            None => {
-                tracing::debug!(peer = %self.peer, opaque = response.opaque, "got an answer without a waiting request");
-            }
+
+        // The caller may have stopped waiting meanwhile.
+        if let Some(waiter) = waiter {
+            let _ = waiter.send(response);
         }
     }
 
@@ -1827,6 +1828,13 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
 
         // A response goes to the caller that is waiting for it, not to the service.
         if header.is_response() {
+            // Any peer can send a response, even without authentication. So do not decode one that
+            // nobody waits for.
+            if !self.connection.awaits_response(header.opaque) {
+                tracing::debug!(peer = %self.connection.peer, opaque = header.opaque, "got an answer without a waiting request");
+                return Ok(FrameOutcome::Handled { frame_len });
+            }
+
             let mut response = RemotingCommand::from_view(&header, serialize_type, Bytes::new());
             if self.input.is_relayed() {
                 // This response will be relayed to another peer, and has the buffer to itself. So

@@ -197,7 +197,11 @@ impl<'a> RequestSignatureFields<'a> {
         if self.has_ambiguous_field_name() {
             return false;
         }
-        if self.matches(secret, &signature, SignedFields::All) {
+
+        // The sender is not authenticated yet, so allocate room for only one copy of the values.
+        let value_bytes = self.fields.iter().map(|(_, value)| value.raw().len()).sum();
+        let mut buffer = Vec::with_capacity(value_bytes);
+        if self.matches(secret, &signature, SignedFields::All, &mut buffer) {
             return true;
         }
 
@@ -206,7 +210,13 @@ impl<'a> RequestSignatureFields<'a> {
             .fields
             .iter()
             .any(|(name, _)| name.eq_bytes(UNIQUE_KEY_QUERY));
-        has_unique_key_query && self.matches(secret, &signature, SignedFields::AllButUniqueKeyQuery)
+        has_unique_key_query
+            && self.matches(
+                secret,
+                &signature,
+                SignedFields::AllButUniqueKeyQuery,
+                &mut buffer,
+            )
     }
 
     /// Whether a field name is ambiguous. A name is ambiguous if it occurs twice. A name with
@@ -219,17 +229,24 @@ impl<'a> RequestSignatureFields<'a> {
             || names().any(|name| name.is_escaped())
     }
 
-    /// Whether `signature` matches the `signed_fields` and the body.
-    fn matches(&self, secret: &SigningKey, signature: &[u8], signed_fields: SignedFields) -> bool {
-        let mut content = Vec::with_capacity(1024);
+    /// Whether `signature` matches the `signed_fields` and the body. The values of the fields are
+    /// collected in `buffer`.
+    fn matches(
+        &self,
+        secret: &SigningKey,
+        signature: &[u8],
+        signed_fields: SignedFields,
+        buffer: &mut Vec<u8>,
+    ) -> bool {
+        buffer.clear();
         for (name, value) in &self.fields {
             if signed_fields == SignedFields::All || !name.eq_bytes(UNIQUE_KEY_QUERY) {
-                value.append_to(&mut content);
+                value.append_to(buffer);
             }
         }
 
         let mut mac = secret.0.clone();
-        mac.update(&content);
+        mac.update(buffer);
         mac.update(self.body);
         // The comparison runs in constant time.
         mac.verify_slice(signature).is_ok()
