@@ -9,6 +9,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use runtime::sync::Mutex;
+use store::{AppendResult, MAX_UNDISPATCHED, MessageStore};
 
 use crate::ack::SendAckLevel;
 use crate::fair_share::user_share;
@@ -110,7 +111,65 @@ impl BacklogShares {
     }
 }
 
-/// The users' shares of the two backlogs that have a limit.
+/// The queue and index entries that wait in memory to be written.
+#[derive(Clone, Copy, Debug)]
+pub struct DispatchBacklog {
+    size: BacklogSize,
+    /// The number of entries that have been appended so far, including those that are written.
+    appended_entries: u64,
+}
+
+impl DispatchBacklog {
+    /// The current backlog of `store`.
+    #[inline]
+    pub fn of(store: &MessageStore) -> Self {
+        Self {
+            size: BacklogSize {
+                bytes: store.undispatched_entries(),
+                limit: MAX_UNDISPATCHED,
+            },
+            appended_entries: store.appended_entries(),
+        }
+    }
+
+    /// Whether the backlog is large enough that new entries must be counted by user.
+    #[inline]
+    pub fn is_counted(self) -> bool {
+        self.size.is_counted()
+    }
+}
+
+/// The entries that each user has in the [`DispatchBacklog`].
+///
+/// The inner [`BacklogShares`] counts entries instead of bytes, and a position is the number of
+/// entries that were appended before it. The store writes entries roughly in the order of their
+/// appends, so the backlog is taken to consist of the newest ones.
+#[derive(Debug, Default)]
+pub struct DispatchShares(BacklogShares);
+
+impl DispatchShares {
+    /// Whether `user` may add more entries to the backlog.
+    pub fn has_room(&self, user: &str, backlog: DispatchBacklog) -> bool {
+        let waiting_entries = backlog.size.bytes as u64;
+        let written_entries = backlog.appended_entries.saturating_sub(waiting_entries);
+        self.0.has_room(user, backlog.size, |_| written_entries)
+    }
+
+    /// Counts the entries of `appended` for `user`. `backlog` is the backlog before that append.
+    pub fn add(&self, user: &Arc<str>, backlog: DispatchBacklog, appended: &AppendResult) {
+        let records = appended.records.iter();
+        let entry_count: usize = records.map(|record| record.entry_count as usize).sum();
+        let entries = SendRun {
+            // Entries have only one level, so any value will do.
+            level: SendAckLevel::Confirmed,
+            end_phy_offset: backlog.appended_entries + entry_count as u64,
+            bytes: entry_count,
+        };
+        self.0.add(user, backlog.size, entries);
+    }
+}
+
+/// The users' shares of the backlogs that have a limit.
 #[derive(Debug, Default)]
 pub struct SendBacklogs {
     /// The requests that wait for their response. The limit is `maxInFlightBytes`.
@@ -120,6 +179,8 @@ pub struct SendBacklogs {
     /// [`MAX_UNCOMMITTED_BYTES`], or `maxInFlightBytes` if that is lower. A master with slaves
     /// has no limit.
     pub unreplicated: BacklogShares,
+    /// The queue and index entries that wait to be written. The limit is [`MAX_UNDISPATCHED`].
+    pub undispatched: DispatchShares,
 }
 
 #[cfg(test)]

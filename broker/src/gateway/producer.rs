@@ -19,7 +19,7 @@ use protocol::header::{
     EndTransactionRequestHeader, RecallMessageRequestHeader, RecallMessageResponseHeader,
 };
 use protocol::lite;
-use protocol::message::sys_flag;
+use protocol::message::{property, sys_flag};
 use protocol::placement::OrderTopicQueueCounts;
 use protocol::send::SendHeader;
 use protocol::{EscapedHeaderText, RemotingCommand, request_code, response_code};
@@ -41,7 +41,8 @@ use crate::request_error::{RequestError, busy};
 use crate::send::backlog_shares::{MAX_PACING_WAIT, PACING_PAUSE, must_wait_for_replication};
 use crate::send::light_queue_limit::LightQueueCounter;
 use crate::send::put::{
-    MessageAppender, ProducerHandle, ProducerSendRequest, PutMessageBuffers, wait_for_new_topic,
+    MAX_BATCH_KEYS, MessageAppender, ProducerHandle, ProducerSendRequest, PutMessageBuffers,
+    wait_for_new_topic,
 };
 use crate::send::quotas::{
     MAX_THROTTLED_BYTES, SendNotAppendedReason, SendThrottleMode, refuse_waiting_send,
@@ -207,6 +208,7 @@ impl GrpcGateway {
         if messages.len() != 1 {
             check_batch(&messages)?;
             check_light_queue_count(&messages)?;
+            check_key_count(&messages)?;
             let max_body_bytes = max_body_bytes(&self.broker.node.config());
             messages::check_compressed_total(&messages, max_body_bytes)?;
         }
@@ -800,6 +802,27 @@ fn check_light_queue_count(messages: &[Message]) -> Result<(), RequestError> {
     Ok(())
 }
 
+/// Fails if the messages of a request have too many keys together. Spaces divide a key into several,
+/// and a resent message can have its keys in a user property.
+fn check_key_count(messages: &[Message]) -> Result<(), Status> {
+    let key_texts = messages.iter().flat_map(|message| {
+        let system = message.system_properties.iter();
+        let resent_keys = message.user_properties.get(property::KEYS);
+        system.flat_map(|system| &system.keys).chain(resent_keys)
+    });
+
+    let mut keys = key_texts.flat_map(|text| text.split(char::is_whitespace));
+    if keys.nth(MAX_BATCH_KEYS).is_some() {
+        return Err(Status::new(
+            code::ILLEGAL_MESSAGE_KEY,
+            format!(
+                "the messages of a request can have at most {MAX_BATCH_KEYS} keys: send smaller batches"
+            ),
+        ));
+    }
+    Ok(())
+}
+
 /// Fails if the topic does not accept messages of this [`message_type`].
 #[inline]
 fn check_type(config: &BrokerConfig, topic: &Topic, kind: i32) -> Result<(), Status> {
@@ -1021,5 +1044,22 @@ mod tests {
         let properties = &mut messages[0].user_properties;
         properties.insert(lite::QUEUES_PROPERTY.to_owned(), "%LMQ%more".to_owned());
         assert!(check_light_queue_count(&messages).is_err());
+    }
+
+    #[test]
+    fn the_keys_of_a_call_are_limited() {
+        let message = Message {
+            system_properties: Some(SystemProperties {
+                keys: vec!["a b".to_owned(); 512],
+                ..SystemProperties::default()
+            }),
+            ..Message::default()
+        };
+        let mut messages = vec![message; MAX_BATCH_KEYS / 1_024];
+        assert!(check_key_count(&messages).is_ok());
+
+        let properties = &mut messages[0].user_properties;
+        properties.insert(property::KEYS.to_owned(), "more".to_owned());
+        assert!(check_key_count(&messages).is_err());
     }
 }

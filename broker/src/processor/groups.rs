@@ -21,7 +21,7 @@ use super::handler::{
     ok_json, page,
 };
 use super::settings_size::check_settings_size;
-use super::topics::{confirm_deletion, delete_topics};
+use super::topics::{check_deletion_count, confirm_deletion, delete_topics};
 use super::users::check_quota_change;
 use crate::authorization::{
     AccessControlledRequest, AclResources, Authorizer, Principal, group_resource,
@@ -287,6 +287,7 @@ pub(crate) fn delete_subscription_group_list(
     if names.is_empty() || names.iter().any(|name| name.trim().is_empty()) {
         return Err(invalid("the list names no group, or has a blank name"));
     }
+    check_deletion_count(names.len())?;
     for name in names {
         check_quota(broker, request, name, Quota::default())?;
     }

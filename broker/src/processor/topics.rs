@@ -10,6 +10,7 @@ use protocol::body::{
     CreateTopicListRequestBody, DeleteTopicListRequestBody, MessageQueue, TopicConfig,
     TopicFilterType, TopicList, TopicOffset, TopicStatsTable,
 };
+use protocol::command::MAX_LIST_ENTRIES;
 use protocol::quota::Quota;
 use protocol::static_topic::TopicQueueMappingDetail;
 use protocol::{RemotingCommand, response_code};
@@ -304,7 +305,19 @@ pub(crate) fn delete_topic_list(
     if list.topic_list.is_empty() {
         return Err(invalid("the list names no topic"));
     }
+    check_deletion_count(list.topic_list.len())?;
     delete_named_topics(broker, principal, request, &list.topic_list)
+}
+
+/// Limits the topics or groups that one request deletes. Each deletion waits until it is durable,
+/// so a longer list would occupy a thread for minutes.
+pub(super) fn check_deletion_count(count: usize) -> Result<(), RequestError> {
+    if count > MAX_LIST_ENTRIES {
+        return Err(invalid(format!(
+            "the list has more than {MAX_LIST_ENTRIES} names"
+        )));
+    }
+    Ok(())
 }
 
 /// Deletes the topics `names`. Also deletes the retry topics that consumer groups in pop mode have

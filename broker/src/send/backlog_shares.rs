@@ -7,7 +7,7 @@ use std::time::Duration;
 use broker_core::BrokerState;
 use broker_core::ack::SendAckLevel;
 use broker_core::send_backlog::{
-    BacklogShares, BacklogSize, MAX_UNCOMMITTED_BYTES, PACING_BYTES, SendRun,
+    BacklogShares, BacklogSize, DispatchBacklog, MAX_UNCOMMITTED_BYTES, PACING_BYTES, SendRun,
 };
 use config::broker::{BrokerConfig, BrokerRole};
 use store::AppendResult;
@@ -122,8 +122,9 @@ fn replication_backlog(broker: &BrokerState, config: &BrokerConfig) -> (BacklogS
 }
 
 /// A user's send request or transaction commit that arrives while the broker has a large backlog.
-/// There are two backlogs: sends that await their response, and records that await replication.
-/// Once either is large, the broker counts how much each user adds.
+/// There are three backlogs: sends that await their response, records that await replication, and
+/// queue and index entries that wait to be written. Once one of them is large, the broker counts
+/// how much each user adds.
 pub(crate) struct BackloggedSend<'a> {
     broker: &'a BrokerState,
     user: &'a Arc<str>,
@@ -131,11 +132,12 @@ pub(crate) struct BackloggedSend<'a> {
     unreplicated: BacklogSize,
     /// The ack level that a record must reach to leave the `unreplicated` backlog.
     replicated_level: SendAckLevel,
+    undispatched: DispatchBacklog,
 }
 
 impl<'a> BackloggedSend<'a> {
     /// Returns `None` if the send need not be counted toward a user's share. That is the usual
-    /// case: both backlogs are small, or the sender is an administrator or has no user.
+    /// case: all backlogs are small, or the sender is an administrator or has no user.
     #[inline]
     pub(crate) fn of(
         broker: &'a BrokerState,
@@ -149,22 +151,27 @@ impl<'a> BackloggedSend<'a> {
         };
 
         let (unreplicated, replicated_level) = replication_backlog(broker, config);
+        let undispatched = DispatchBacklog::of(&broker.store);
 
-        let is_counted = in_flight.is_counted() || unreplicated.is_counted();
+        let is_counted =
+            in_flight.is_counted() || unreplicated.is_counted() || undispatched.is_counted();
         (is_counted && !principal.is_administrator()).then_some(Self {
             broker,
             user,
             in_flight,
             unreplicated,
             replicated_level,
+            undispatched,
         })
     }
 
-    /// Whether the user is within its share of both backlogs.
+    /// Whether the user is within its share of each backlog.
     #[cold]
     pub(super) fn has_room(&self) -> bool {
-        let in_flight_shares = &self.broker.send_backlogs.in_flight;
-        self.has_room_in(in_flight_shares, self.in_flight) && self.has_room_for_records()
+        let backlogs = &self.broker.send_backlogs;
+        self.has_room_in(&backlogs.in_flight, self.in_flight)
+            && self.has_room_for_records()
+            && backlogs.undispatched.has_room(self.user, self.undispatched)
     }
 
     /// Whether the user is within its share of the records that are not replicated yet.
@@ -212,6 +219,12 @@ impl<'a> BackloggedSend<'a> {
                 bytes: in_flight_bytes,
             };
             backlogs.in_flight.add(self.user, self.in_flight, request);
+        }
+
+        if self.undispatched.is_counted() {
+            backlogs
+                .undispatched
+                .add(self.user, self.undispatched, appended);
         }
 
         self.count_records(end_phy_offset, appended.record_bytes() as usize);

@@ -24,6 +24,11 @@ pub(crate) struct LightQueueCounter {
 }
 
 impl LightQueueCounter {
+    /// Whether no message enters a light queue.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.entry_count == 0
+    }
+
     /// Counts one message for `queue`. Fails if the batch then exceeds a limit.
     pub(crate) fn add(&mut self, queue: &str) -> Result<(), RequestError> {
         self.entry_count += 1;

@@ -75,6 +75,10 @@ const LARGE_BATCH_BYTES: usize = 128 << 10;
 /// A batch with more messages than this is appended in slices of this size, so that other producers
 /// wait for one slice at most. A stock client's batch of 1 MiB fits into one slice.
 const BATCH_SLICE_MESSAGES: usize = 16_384;
+/// The maximum number of keys in a batch in which a message [has many](PutMessage::has_many_keys).
+/// A slice of any other batch cannot have more keys either. This many keys are not enough for a
+/// backlog in the index, so the store does not refuse a slice because of the earlier slices.
+pub(crate) const MAX_BATCH_KEYS: usize = 16 * BATCH_SLICE_MESSAGES;
 /// The two bits of `sysFlag` that mark a message of a transaction.
 const TRANSACTION_BITS: i32 = 0xC;
 
@@ -819,7 +823,6 @@ impl<'a> MessageAppender<'a> {
         // message after the other.
         let mut entries: SmallVec<BatchEntry<'_>, 16> = SmallVec::new();
         let mut light_queue_counter = LightQueueCounter::default();
-        let mut has_light_queues = false;
         for decoded in batch_messages(request.body) {
             let message =
                 decoded.map_err(|e| illegal_batch(format!("the batch cannot be read: {e}")))?;
@@ -850,7 +853,6 @@ impl<'a> MessageAppender<'a> {
             // `choose_light_queues` records those queues in the properties of a single message. So
             // split this message's properties off the buffer, and append them again afterwards.
             if scanned.is_multi_dispatch || topic.is_lite_parent {
-                has_light_queues = true;
                 let mut properties = buffer.split_off(properties_start);
                 scanned = self.choose_light_queues(
                     request,
@@ -880,6 +882,14 @@ impl<'a> MessageAppender<'a> {
             return Err(illegal_batch("the batch is empty"));
         }
 
+        // The store may refuse a slice because of its light queues, however often the producer
+        // retries. So such a batch must fit into one slice, and a refusal then stores nothing.
+        if entries.len() > BATCH_SLICE_MESSAGES && !light_queue_counter.is_empty() {
+            return Err(illegal_batch(format!(
+                "a batch with light queues or lite topics can have at most {BATCH_SLICE_MESSAGES} messages: send smaller batches"
+            )));
+        }
+
         // The buffer is complete, so the messages can now borrow their properties from it.
         let queue = self.loaded_queue(&topic, queue_id)?;
         let all_properties = plain_text(buffer)?;
@@ -902,21 +912,15 @@ impl<'a> MessageAppender<'a> {
             });
         }
 
+        // A key and its separator take at least two bytes.
+        if all_properties.len() > 2 * MAX_BATCH_KEYS {
+            check_key_count(&messages)?;
+        }
+
         // The batch does not wait for the store if all its messages have the property `WAIT=false`.
         let skips_store_wait = entries.iter().all(|entry| entry.scanned.skips_store_wait);
 
-        // The store may refuse a slice because of its light queues or its keys, however often the
-        // producer retries. Append such a batch as a whole, so that a refusal stores nothing.
-        let is_sliced = messages.len() > BATCH_SLICE_MESSAGES
-            && !has_light_queues
-            && !messages.iter().any(PutMessage::has_many_keys);
-        let slice_len = if is_sliced {
-            BATCH_SLICE_MESSAGES
-        } else {
-            messages.len()
-        };
-
-        let appended = self.append_batch(request.principal(), &topic, &messages, slice_len)?;
+        let appended = self.append_batch(request.principal(), &topic, &messages)?;
         drop(messages);
 
         // Only the producer of a timer message or a half message gets a handle, and a batch has
@@ -1031,7 +1035,7 @@ impl<'a> MessageAppender<'a> {
             .map_err(|e| self.map_put_error(&e))
     }
 
-    /// Appends the messages of a batch in slices of `slice_len` messages. The messages of other
+    /// Appends the messages of a batch in slices of [`BATCH_SLICE_MESSAGES`]. The messages of other
     /// producers can end up between two slices.
     ///
     /// If a later slice fails, the earlier ones stay in the log, and the error says so.
@@ -1040,7 +1044,6 @@ impl<'a> MessageAppender<'a> {
         sender: &Principal,
         topic: &Topic,
         messages: &[PutMessage<'_>],
-        slice_len: usize,
     ) -> Result<AppendResult, RequestError> {
         let append_slice = |slice: &[PutMessage<'_>]| {
             let appended = self.append(slice)?;
@@ -1051,10 +1054,10 @@ impl<'a> MessageAppender<'a> {
             Ok::<_, RequestError>(appended)
         };
 
-        let (first_slice, rest) = messages.split_at(slice_len);
+        let (first_slice, rest) = messages.split_at(messages.len().min(BATCH_SLICE_MESSAGES));
         let mut batch = append_slice(first_slice)?;
 
-        for slice in rest.chunks(slice_len) {
+        for slice in rest.chunks(BATCH_SLICE_MESSAGES) {
             // Write the previous slice now, because the next producer would have to wait for it.
             self.broker.store.drive();
 
@@ -1383,6 +1386,25 @@ pub(crate) async fn wait_for_new_topic(broker: &Arc<BrokerState>, topic: &Topic)
         .ok()?;
     topic.set_registered();
     Some(end)
+}
+
+/// Checks a batch against [`MAX_BATCH_KEYS`].
+#[cold]
+fn check_key_count(messages: &[PutMessage<'_>]) -> Result<(), RequestError> {
+    if !messages.iter().any(PutMessage::has_many_keys) {
+        return Ok(());
+    }
+
+    let mut keys = messages
+        .iter()
+        .flat_map(|message| message.keys.split(' '))
+        .filter(|key| !key.is_empty());
+    if keys.nth(MAX_BATCH_KEYS).is_some() {
+        return Err(illegal_batch(format!(
+            "a batch can have at most {MAX_BATCH_KEYS} keys if a message has more than 16: send smaller batches"
+        )));
+    }
+    Ok(())
 }
 
 /// Returns the properties of one message of a batch without those that must not be stored.

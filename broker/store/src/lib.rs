@@ -90,7 +90,8 @@ pub use store::repair::{LogCopy, RepairOutcome, RepairPlan};
 pub use store::stall::LogProgress;
 pub use store::{
     BoundaryType, CommitLogWatermarks, ConfirmMode, LastShutdown, LogDeletionGuard,
-    MessageArrivalListener, MessageStore, QueryMessageResult, StoreStats, WatermarkListener,
+    MAX_UNDISPATCHED, MessageArrivalListener, MessageStore, QueryMessageResult, StoreStats,
+    WatermarkListener,
 };
 pub use sync::waiters::CommitLogOffsetWaiters;
 pub use timer::{

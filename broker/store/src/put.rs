@@ -74,6 +74,8 @@ pub struct AppendedRecord {
     pub queue_offset: i64,
     /// Length of the whole record in bytes.
     pub size: u32,
+    /// The number of entries that the record adds to its queues and to the key index.
+    pub entry_count: u32,
 }
 
 /// Result of an append. The store has one watermark each for written, durable and visible data. The

@@ -178,7 +178,7 @@ use crate::sync::signal::{CoalescingWakeupFlag, WakeSignal};
 const FLUSH_REQUEST_INTERVAL: Duration = Duration::from_millis(10);
 /// The maximum number of consume queue units and index entries that may wait in memory to be
 /// written. While more are waiting, appends are rejected.
-const MAX_UNDISPATCHED: usize = 4 << 20;
+pub const MAX_UNDISPATCHED: usize = 4 << 20;
 /// The number of pending index entries at which the dispatch thread is woken early.
 const INDEX_WAKE: usize = 16 << 10;
 /// The number of unwritten consume queue units at which the dispatch thread is woken.
@@ -313,6 +313,8 @@ pub(crate) struct StoreCounters {
     pub(crate) put_times: AtomicU64,
     pub(crate) put_bytes: AtomicU64,
     pub(crate) put_failed: AtomicU64,
+    /// See [`MessageStore::appended_entries`]. Only the holder of the append lock changes it.
+    pub(crate) appended_entries: AtomicU64,
     pub(crate) get_found: AtomicU64,
     pub(crate) get_miss: AtomicU64,
     pub(crate) get_transferred_messages: AtomicU64,

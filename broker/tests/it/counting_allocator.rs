@@ -9,6 +9,7 @@ use mimalloc::MiMalloc;
 
 thread_local! {
     static ALLOCATED_BYTES: Cell<usize> = const { Cell::new(0) };
+    static ALLOCATION_COUNT: Cell<usize> = const { Cell::new(0) };
 }
 
 /// The bytes that the current thread has allocated so far, including those that it has freed.
@@ -16,7 +17,23 @@ pub(crate) fn allocated_bytes() -> usize {
     ALLOCATED_BYTES.get()
 }
 
+/// How often the current thread has allocated memory so far.
+pub(crate) fn allocation_count() -> usize {
+    ALLOCATION_COUNT.get()
+}
+
+/// Runs `work` without counting its allocations.
+pub(crate) fn uncounted<T>(work: impl FnOnce() -> T) -> T {
+    let earlier_bytes = ALLOCATED_BYTES.get();
+    let earlier_count = ALLOCATION_COUNT.get();
+    let result = work();
+    ALLOCATED_BYTES.set(earlier_bytes);
+    ALLOCATION_COUNT.set(earlier_count);
+    result
+}
+
 fn count(bytes: usize) {
+    ALLOCATION_COUNT.set(ALLOCATION_COUNT.get().wrapping_add(1));
     ALLOCATED_BYTES.set(ALLOCATED_BYTES.get().wrapping_add(bytes));
 }
 

@@ -104,6 +104,18 @@ pub(crate) async fn call_grpc(
     topic_name: &str,
     list_len: usize,
 ) -> i32 {
+    try_call_grpc(client, method, topic_name, list_len)
+        .await
+        .unwrap()
+}
+
+/// Like [`call_grpc`], but returns an error if the server refuses the call itself.
+pub(crate) async fn try_call_grpc(
+    client: &GrpcTestClient,
+    method: &str,
+    topic_name: &str,
+    list_len: usize,
+) -> tonic::Result<i32> {
     let topic = Some(Resource::named(topic_name));
     let group = Some(Resource::named(GROUP));
     let receipt_handle = RECEIPT_HANDLE.to_owned();
@@ -113,12 +125,12 @@ pub(crate) async fn call_grpc(
         ($request:ident { $($fields:tt)* }) => {{
             #[allow(clippy::needless_update)]
             let request = $request { $($fields)*, ..Default::default() };
-            let response: StatusOnly = client.call(method, request).await;
+            let response: StatusOnly = client.try_call(method, request).await?;
             response.status.unwrap().code
         }};
     }
 
-    match method {
+    Ok(match method {
         "QueryRoute" => call!(QueryRouteRequest { topic }),
         "QueryAssignment" => call!(QueryAssignmentRequest { topic, group }),
         "Heartbeat" => call!(HeartbeatRequest { group }),
@@ -192,9 +204,9 @@ pub(crate) async fn call_grpc(
                 }),
                 ..Settings::default()
             };
-            client.start(settings).await;
+            client.try_start(settings).await?;
             ::grpc::code::OK
         }
         _ => panic!("the gRPC method {method} has no request here"),
-    }
+    })
 }

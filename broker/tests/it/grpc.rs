@@ -107,7 +107,8 @@ impl GrpcTestClient {
 
     async fn grpc(&self) -> Grpc<Http2Channel> {
         let origin = http::Uri::from_static("http://127.0.0.1");
-        let mut grpc = Grpc::with_origin(self.channel.clone(), origin);
+        let mut grpc =
+            Grpc::with_origin(self.channel.clone(), origin).max_decoding_message_size(usize::MAX);
         grpc.ready().await.unwrap();
         grpc
     }
@@ -135,10 +136,18 @@ impl GrpcTestClient {
         Q: prost::Message + 'static,
         A: prost::Message + Default + 'static,
     {
+        self.try_call(method, message).await.unwrap()
+    }
+
+    pub(crate) async fn try_call<Q, A>(&self, method: &str, message: Q) -> tonic::Result<A>
+    where
+        Q: prost::Message + 'static,
+        A: prost::Message + Default + 'static,
+    {
         let mut grpc = self.grpc().await;
         let codec = ProstCodec::default();
         let response = grpc.unary(self.request(message), path(method), codec).await;
-        response.unwrap().into_inner()
+        response.map(tonic::Response::into_inner)
     }
 
     pub(crate) async fn receive(
@@ -170,6 +179,17 @@ impl GrpcTestClient {
         TelemetryStream,
         Settings,
     ) {
+        self.try_start(settings).await.unwrap()
+    }
+
+    pub(crate) async fn try_start(
+        &self,
+        settings: Settings,
+    ) -> tonic::Result<(
+        mpsc::UnboundedSender<TelemetryCommand>,
+        TelemetryStream,
+        Settings,
+    )> {
         let mut grpc = self.grpc().await;
         let (reports, stream) = mpsc::unbounded();
         let report = TelemetryCommand {
@@ -179,9 +199,12 @@ impl GrpcTestClient {
         reports.unbounded_send(report).unwrap();
         let codec = ProstCodec::default();
         let response = grpc.streaming(self.request(stream), path("Telemetry"), codec);
-        let mut commands: TelemetryStream = response.await.unwrap().into_inner();
-        let first = commands.message().await.unwrap().unwrap();
-        (reports, commands, first.settings.unwrap())
+        let mut commands: TelemetryStream = response.await?.into_inner();
+        let first = commands.message().await?.unwrap();
+        let Some(reply) = first.settings else {
+            return Err(tonic::Status::unknown(format!("{:?}", first.status)));
+        };
+        Ok((reports, commands, reply))
     }
 
     pub(crate) async fn send(

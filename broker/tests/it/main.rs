@@ -42,6 +42,7 @@ mod static_topics;
 mod support;
 mod taken_over;
 mod tenants;
+mod unauthenticated_costs;
 mod users;
 mod waiting_polls;
 

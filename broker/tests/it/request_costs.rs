@@ -1,96 +1,161 @@
-//! Checks, for every request code and gRPC method, that the work on the event loop does not grow
-//! with the broker's state, and grows at most linearly with the request.
+//! Checks, for every request code and gRPC method, how long a request keeps other clients waiting:
+//! on the event loop, and under the locks that producers need. That work must not grow with the
+//! broker's state, must grow at most linearly with the request, and is limited for the largest
+//! request. The text that a request logs is limited too.
 //!
-//! The *cost* of a request is the number of bytes that the broker's only asynchronous thread
-//! allocates for it, including the text of its log lines. Work that allocates nothing is not seen.
-//! Periodic tasks run on the same thread and add to the cost, so each request is measured several
-//! times, and its lowest cost counts.
+//! [`probe`] describes how work is measured. The broker's periodic tasks add to the costs, so where
+//! two costs are compared, a request is measured several times, and its lowest cost counts.
 
-use std::collections::BTreeMap;
-use std::hint::black_box;
+mod parts;
+mod probe;
+
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use ::grpc::message::{Resource, Settings, Subscription, SubscriptionEntry};
+use broker::BrokerConfig;
 use broker_core::BrokerState;
 use broker_core::client::ClientChannelInfo;
-use harness::{RecordingClient, TestBroker, eventually, free_port};
+use harness::{RecordingClient, TIMEOUT, TestBroker, eventually, free_port};
 use protocol::body::{
     ConsumerData, HeartbeatData, MessageQueue, SetMessageRequestModeRequestBody, SubscriptionData,
     SubscriptionGroupConfig, TopicConfig,
 };
-use protocol::{LanguageCode, RemotingCommand, VERSION, request_code as code, response_code};
-use remoting::Connection;
-use serde_json::Value;
-use tokio::runtime::Handle;
-use tracing::span::{Attributes, Id, Record};
-use tracing::{Event, Level, Metadata, Subscriber};
+use protocol::{
+    LanguageCode, MAX_FRAME, RemotingCommand, SerializeType, VERSION, request_code as code,
+    response_code,
+};
+use remoting::{ClientConfig, Connection, InvokeError, RemotingClient};
+use runtime::simulation::meter::LockId;
+use tokio::runtime::{Builder, Handle};
 
+use self::parts::{GrpcPart, RemotingPart};
+use self::probe::{APPEND_LOCK, Probe, WRITER_LOCK};
 use crate::counting_allocator::allocated_bytes;
-use crate::every_request::{GROUP, batch_body, call_grpc, codes, grpc_methods, remoting_request};
+use crate::every_request::{GROUP, call_grpc, codes, grpc_methods, remoting_request};
 use crate::grpc::GrpcTestClient;
 
-const ROUNDS: usize = 3;
+/// How often the costs are measured to which others are compared.
+const BASELINE_ROUNDS: usize = 3;
+/// A cost counts as too high only if it is too high in this many measurements.
+const MAX_ROUNDS: usize = 10;
+/// A cost that should be constant may grow by this much, because buffers and hash tables may have
+/// to grow.
+const TOLERANCE: usize = 4 << 10;
+/// When costs are compared, a shorter hold of a lock counts as this many units. A periodic task can
+/// add such a hold to a measurement, and a thread of the store can take one over.
+const SHORT_HOLD_UNITS: usize = 16 << 10;
 
-/// Makes log lines count as allocations, by formatting them.
-struct FormattingSubscriber;
+/// The most units of work in one turn on the event loop. That is about a million allocations, which
+/// is what decoding the longest list of short strings needs.
+const MAX_TURN_UNITS: usize = 256 << 20;
+/// The most units of work in one hold of a lock that producers need.
+const MAX_HOLD_UNITS: usize = 32 << 20;
+/// The most text that one request may log, in bytes.
+const MAX_LOG_BYTES: usize = 128 << 10;
 
-impl Subscriber for FormattingSubscriber {
-    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        metadata.is_event() && *metadata.level() <= Level::INFO
-    }
-
-    fn event(&self, event: &Event<'_>) {
-        black_box(format!("{event:?}"));
-    }
-
-    fn new_span(&self, _: &Attributes<'_>) -> Id {
-        Id::from_u64(1)
-    }
-
-    fn record(&self, _: &Id, _: &Record<'_>) {}
-    fn record_follows_from(&self, _: &Id, _: &Id) {}
-    fn enter(&self, _: &Id) {}
-    fn exit(&self, _: &Id) {}
+/// The costs of one request.
+struct Cost {
+    /// The bytes that the event loop allocates in all turns together.
+    event_loop_bytes: usize,
+    longest_turn: usize,
+    /// The longest hold of each lock that producers need, by the type that the lock protects.
+    longest_holds: BTreeMap<&'static str, usize>,
+    log_bytes: usize,
 }
 
-/// The lowest cost of each request, by name.
-type Costs = BTreeMap<String, usize>;
+/// The lowest costs so far, by the name of the request and the kind of cost.
+type Costs = BTreeMap<(String, &'static str), usize>;
 
-/// Measures a broker that runs on another thread.
+/// Measures a broker that runs on other threads.
 struct Meter {
     broker: Arc<BrokerState>,
     broker_runtime: Handle,
+    probe: &'static Probe,
+    producer_locks: BTreeSet<LockId>,
     grpc_port: u16,
     grpc_client_count: AtomicUsize,
 }
 
 impl Meter {
     /// Runs a broker on the caller's thread, and `test` on another.
-    async fn run(test: impl AsyncFnOnce(Meter) + Send + 'static) {
-        let _subscriber = tracing::subscriber::set_default(FormattingSubscriber);
-        let grpc_port = free_port();
-        let rig = TestBroker::start_with(|config| config.grpc_server_port = grpc_port).await;
-        rig.admin.create_topic("T", 1).await;
-        rig.admin.create_group(GROUP).await;
-        for _ in 0..64 {
-            rig.admin.produce("T", 0, "body", "").await;
-        }
+    fn run(test: impl AsyncFnOnce(&Meter) + Send + 'static) {
+        let probe: &'static Probe = Box::leak(Box::default());
+        probe.attach_to_thread();
+        let mut builder = Builder::new_current_thread();
+        builder.on_thread_start(|| probe.attach_to_thread());
+        let broker_runtime = builder.enable_all().build().unwrap();
 
-        let meter = Self {
+        let grpc_port = free_port();
+        let rig = broker_runtime.block_on(start_broker(grpc_port));
+        probe.watch_store(&rig.broker.state.store);
+        let mut meter = Self {
             broker: Arc::clone(&rig.broker.state),
-            broker_runtime: Handle::current(),
+            broker_runtime: broker_runtime.handle().clone(),
+            probe,
+            producer_locks: BTreeSet::new(),
             grpc_port,
             grpc_client_count: AtomicUsize::new(0),
         };
-        let client_thread = tokio::task::spawn_blocking(move || {
-            let mut builder = tokio::runtime::Builder::new_current_thread();
-            builder.enable_all().build().unwrap().block_on(test(meter));
+
+        let client_thread = std::thread::spawn(move || {
+            let client_runtime = Builder::new_current_thread().enable_all().build().unwrap();
+            client_runtime.block_on(async {
+                // These connections stay open, so that no other lock gets the address of theirs.
+                let producer = meter.client();
+                let grpc_producer = meter.grpc_client().await;
+                meter.find_producer_locks(&producer, &grpc_producer).await;
+                test(&meter).await;
+            });
         });
-        let outcome = client_thread.await;
-        rig.stop().await;
-        outcome.unwrap();
+        broker_runtime.block_on(async {
+            let outcome = tokio::task::spawn_blocking(|| client_thread.join()).await;
+            rig.stop().await;
+            outcome.unwrap().unwrap();
+        });
+    }
+
+    /// Finds the locks that the broker takes for each kind of send request.
+    async fn find_producer_locks(&mut self, client: &RecordingClient, grpc: &GrpcTestClient) {
+        for request_code in [code::SEND_MESSAGE_V2, code::SEND_BATCH_MESSAGE] {
+            let send = async || {
+                let response = client.send(remoting_request(request_code, "T")).await;
+                assert!(response.is_success(), "{response:?}");
+            };
+            self.add_producer_locks(send).await;
+        }
+        self.add_producer_locks(async || {
+            assert_eq!(
+                call_grpc(grpc, "SendMessage", "T", 1).await,
+                ::grpc::code::OK
+            );
+        })
+        .await;
+
+        for type_name in [APPEND_LOCK, WRITER_LOCK] {
+            let mut locks = self.producer_locks.iter();
+            assert!(locks.any(|lock| lock.type_name == type_name), "{type_name}");
+        }
+    }
+
+    /// Adds the locks that most calls of `send` take. The others belong to periodic tasks.
+    async fn add_producer_locks(&mut self, send: impl AsyncFn()) {
+        const SENDS: usize = 64;
+
+        let mut send_counts = BTreeMap::<LockId, usize>::new();
+        for _ in 0..SENDS {
+            self.probe.take_readings();
+            Box::pin(send()).await;
+            for lock in self.probe.take_readings().longest_holds.into_keys() {
+                *send_counts.entry(lock).or_default() += 1;
+            }
+        }
+
+        send_counts.retain(|_, count| *count > SENDS / 2);
+        self.producer_locks.extend(send_counts.into_keys());
     }
 
     /// A client with a new connection.
@@ -112,41 +177,70 @@ impl Meter {
         reading.await.unwrap()
     }
 
-    /// Records the cost of `request` under `name`.
-    async fn measure<T>(&self, costs: &mut Costs, name: &str, request: impl Future<Output = T>) {
-        let before = self.broker_allocations().await;
+    async fn cost_of<T>(&self, request: impl Future<Output = T>) -> Cost {
+        // Reading the allocations also waits for the end of the event loop's current turn.
+        let earlier_bytes = self.broker_allocations().await;
+        self.probe.take_readings();
         Box::pin(request).await;
-        let cost = self.broker_allocations().await - before;
-        let lowest_cost = costs.entry(name.to_owned()).or_insert(cost);
-        *lowest_cost = cost.min(*lowest_cost);
+        let event_loop_bytes = self.broker_allocations().await - earlier_bytes;
+        let readings = self.probe.take_readings();
+
+        let mut longest_holds = BTreeMap::new();
+        for lock in &self.producer_locks {
+            let units = readings.longest_holds.get(lock).copied().unwrap_or(0);
+            let longest_hold = longest_holds.entry(lock.type_name).or_default();
+            *longest_hold = units.max(*longest_hold);
+        }
+
+        Cost {
+            event_loop_bytes,
+            longest_turn: readings.longest_turn,
+            longest_holds,
+            log_bytes: readings.log_bytes,
+        }
+    }
+
+    /// Records the costs of `request` under `name`.
+    async fn measure<T>(&self, costs: &mut Costs, name: &str, request: impl Future<Output = T>) {
+        let cost = self.cost_of(request).await;
+        assert!(
+            cost.log_bytes <= MAX_LOG_BYTES,
+            "{name} logs {} bytes",
+            cost.log_bytes
+        );
+
+        let mut amounts = vec![("event loop", cost.event_loop_bytes)];
+        for (lock, units) in cost.longest_holds {
+            amounts.push((lock, units.max(SHORT_HOLD_UNITS)));
+        }
+        for (kind, amount) in amounts {
+            let lowest_amount = costs.entry((name.to_owned(), kind)).or_insert(amount);
+            *lowest_amount = amount.min(*lowest_amount);
+        }
     }
 
     /// Measures every request and method, and the end of a consumer's connection.
-    async fn measure_all(&self) -> Costs {
-        let mut costs = Costs::new();
-        for _ in 0..ROUNDS {
-            let client = self.client();
-            for request_code in codes() {
-                let name = format!("{} ({request_code})", code::name(request_code));
-                let request = remoting_request(request_code, "T");
-                self.measure(&mut costs, &name, client.send(request)).await;
-            }
-
-            let grpc_client = self.grpc_client().await;
-            for method in grpc_methods() {
-                let call = call_grpc(&grpc_client, method, "T", 1);
-                self.measure(&mut costs, method, call).await;
-            }
-
-            client.send(remoting_request(code::HEART_BEAT, "T")).await;
-            let group = self.broker.clients.consumers.group(GROUP).unwrap();
-            let closing = async {
-                client.remoting.shutdown().await;
-                eventually("the consumer has left", async || group.find("c").is_none()).await;
-            };
-            self.measure(&mut costs, "closing", closing).await;
+    async fn measure_all(&self, costs: &mut Costs) {
+        let client = self.client();
+        for request_code in codes() {
+            let request = remoting_request(request_code, "T");
+            self.measure(costs, &request_name(request_code), client.send(request))
+                .await;
         }
-        costs
+
+        let grpc_client = self.grpc_client().await;
+        for method in grpc_methods() {
+            let call = call_grpc(&grpc_client, method, "T", 1);
+            self.measure(costs, method, call).await;
+        }
+
+        client.send(remoting_request(code::HEART_BEAT, "T")).await;
+        let group = self.broker.clients.consumers.group(GROUP).unwrap();
+        let closing = async {
+            client.remoting.shutdown().await;
+            eventually("the consumer has left", async || group.find("c").is_none()).await;
+        };
+        self.measure(costs, "closing", closing).await;
     }
 
     /// For each of `numbers`, adds an entry to each of the broker's large tables. Each entry is
@@ -209,6 +303,28 @@ impl Meter {
     }
 }
 
+/// Starts a broker that has room for the largest messages, with the topic `T` and [`GROUP`].
+async fn start_broker(grpc_port: u16) -> TestBroker {
+    let rig = TestBroker::start_with(|config| {
+        config.grpc_server_port = grpc_port;
+        config.mapped_file_size_commit_log = 32 << 20;
+        config.tail_ring_bytes = BrokerConfig::default().tail_ring_bytes;
+        config.max_index_num = 500_000;
+    })
+    .await;
+
+    rig.admin.create_topic("T", 1).await;
+    rig.admin.create_group(GROUP).await;
+    for _ in 0..64 {
+        rig.admin.produce("T", 0, "body", "").await;
+    }
+    rig
+}
+
+fn request_name(request_code: i32) -> String {
+    format!("{} ({request_code})", code::name(request_code))
+}
+
 fn consumer(group: &str) -> ConsumerData {
     ConsumerData {
         group_name: group.to_owned(),
@@ -220,57 +336,71 @@ fn consumer(group: &str) -> ConsumerData {
     }
 }
 
-/// Fails if a request's cost in `large` is more than `max_factor` times its cost in `small`, plus
-/// `tolerance`.
-fn assert_growth_within(small: &Costs, large: &Costs, max_factor: usize, tolerance: usize) {
-    let excessive: Vec<String> = large
-        .iter()
-        .filter(|(name, cost)| **cost > max_factor * small[*name] + tolerance)
-        .map(|(name, cost)| format!("{name}: from {} to {cost} bytes", small[name]))
-        .collect();
-    assert!(excessive.is_empty(), "\n{}", excessive.join("\n"));
+/// Returns the lowest costs that several calls of `measure` have recorded.
+async fn baseline(measure: impl AsyncFn(&mut Costs)) -> Costs {
+    let mut costs = Costs::new();
+    for _ in 0..BASELINE_ROUNDS {
+        measure(&mut costs).await;
+    }
+    costs
 }
 
-#[tokio::test]
-async fn no_request_costs_more_on_the_event_loop_when_the_broker_has_more_state() {
-    // A cost may grow by this much, because buffers and hash tables may have to grow.
-    const TOLERANCE_BYTES: usize = 4 << 10;
+/// Fails if a cost that `measure` records is always above `limit`, which is a function of the same
+/// cost in `small_costs`.
+async fn assert_growth_within(
+    small_costs: &Costs,
+    limit: impl Fn(usize) -> usize,
+    measure: impl AsyncFn(&mut Costs),
+) {
+    let mut large_costs = Costs::new();
+    let mut violations = Vec::new();
+    for _ in 0..MAX_ROUNDS {
+        measure(&mut large_costs).await;
 
-    Meter::run(async |meter| {
-        meter.add_state(0..32);
-        let small_costs = meter.measure_all().await;
-        meter.add_state(32..1_024);
-        let large_costs = meter.measure_all().await;
-        assert_growth_within(&small_costs, &large_costs, 1, TOLERANCE_BYTES);
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn no_grpc_call_costs_more_on_the_event_loop_when_its_session_has_more_topics() {
-    const TOLERANCE_BYTES: usize = 4 << 10;
-
-    Meter::run(async |meter| {
-        let measure_at = async |topic_count: usize| {
-            let mut costs = Costs::new();
-            for _ in 0..ROUNDS {
-                for method in grpc_methods() {
-                    // Some methods end the session, so each gets a new one.
-                    let client = meter.grpc_client().await;
-                    let settings = settings_with_topics(topic_count);
-                    let _telemetry = client.start(settings).await;
-                    let call = call_grpc(&client, method, "T", 1);
-                    meter.measure(&mut costs, method, call).await;
-                }
+        violations.clear();
+        for (key @ (name, kind), &large_cost) in &large_costs {
+            let small_cost = small_costs[key];
+            if large_cost > limit(small_cost) {
+                violations.push(format!("{name}, {kind}: from {small_cost} to {large_cost}"));
             }
-            costs
+        }
+        if violations.is_empty() {
+            return;
+        }
+    }
+    panic!("\n{}", violations.join("\n"));
+}
+
+#[test]
+fn no_request_costs_more_when_the_broker_has_more_state() {
+    Meter::run(async |meter| {
+        let measure = async |costs: &mut Costs| meter.measure_all(costs).await;
+        meter.add_state(0..32);
+        let small_costs = baseline(&measure).await;
+
+        meter.add_state(32..1_024);
+        assert_growth_within(&small_costs, |cost| cost + TOLERANCE, &measure).await;
+    });
+}
+
+#[test]
+fn no_grpc_call_costs_more_when_its_session_has_more_topics() {
+    Meter::run(async |meter| {
+        let measure_at = async |topic_count: usize, costs: &mut Costs| {
+            for method in grpc_methods() {
+                // Some methods end the session, so each gets a new one.
+                let client = meter.grpc_client().await;
+                let settings = settings_with_topics(topic_count);
+                let _telemetry = client.start(settings).await;
+                let call = call_grpc(&client, method, "T", 1);
+                meter.measure(costs, method, call).await;
+            }
         };
 
-        let small_costs = measure_at(130).await;
-        let large_costs = measure_at(520).await;
-        assert_growth_within(&small_costs, &large_costs, 1, TOLERANCE_BYTES);
-    })
-    .await;
+        let small_costs = baseline(async |costs| measure_at(130, costs).await).await;
+        let measure_large = async |costs: &mut Costs| measure_at(520, costs).await;
+        assert_growth_within(&small_costs, |cost| cost + TOLERANCE, measure_large).await;
+    });
 }
 
 /// The settings of a gRPC consumer that subscribes to this many topics.
@@ -289,90 +419,29 @@ fn settings_with_topics(topic_count: usize) -> Settings {
     }
 }
 
-#[tokio::test]
-async fn closing_costs_no_more_on_the_event_loop_when_the_connection_has_more_groups() {
-    const TOLERANCE_BYTES: usize = 4 << 10;
-
+#[test]
+fn closing_costs_no_more_when_the_connection_has_more_groups() {
     Meter::run(async |meter| {
         let consumers = &meter.broker.clients.consumers;
-        let measure_at = async |group_count: usize| {
-            let mut costs = Costs::new();
-            for _ in 0..ROUNDS {
-                let client = meter.client();
-                let groups = (0..group_count).map(|number| consumer(&format!("G{number}")));
-                assert!(client.send(heartbeat_request(groups)).await.is_success());
-                let closing = async {
-                    client.remoting.shutdown().await;
-                    eventually("the consumer has left", async || consumers.count() == 0).await;
-                };
-                meter.measure(&mut costs, "closing", closing).await;
-            }
-            costs
+        let measure_at = async |group_count: usize, costs: &mut Costs| {
+            let client = meter.client();
+            let groups = (0..group_count).map(|number| consumer(&format!("G{number}")));
+            assert!(client.send(heartbeat_request(groups)).await.is_success());
+            let closing = async {
+                client.remoting.shutdown().await;
+                eventually("the consumer has left", async || consumers.count() == 0).await;
+            };
+            meter.measure(costs, "closing", closing).await;
         };
 
-        let small_costs = measure_at(150).await;
-        let large_costs = measure_at(450).await;
-        assert_growth_within(&small_costs, &large_costs, 1, TOLERANCE_BYTES);
-    })
-    .await;
+        let small_costs = baseline(async |costs| measure_at(150, costs).await).await;
+        let measure_large = async |costs: &mut Costs| measure_at(450, costs).await;
+        assert_growth_within(&small_costs, |cost| cost + TOLERANCE, measure_large).await;
+    });
 }
 
-/// Returns the JSON pointers of all lists in `value`, whose own pointer is `pointer`.
-fn list_pointers(value: &Value, pointer: &str) -> Vec<String> {
-    match value {
-        Value::Array(items) => {
-            let mut pointers = list_pointers(&items[0], &format!("{pointer}/0"));
-            pointers.push(pointer.to_owned());
-            pointers
-        }
-        Value::Object(members) => members
-            .iter()
-            .flat_map(|(name, member)| list_pointers(member, &format!("{pointer}/{name}")))
-            .collect(),
-        _ => Vec::new(),
-    }
-}
-
-/// Returns a copy of a list's entry in which the names end with `number`.
-fn numbered(entry: &Value, number: usize) -> Value {
-    if let Value::String(name) = entry {
-        return format!("{name}{number}").into();
-    }
-
-    let mut copy = entry.clone();
-    for key in ["topic", "topicName", "groupName", "resource"] {
-        if let Some(name) = copy.get_mut(key) {
-            *name = numbered(name, number);
-        }
-    }
-    copy
-}
-
-/// Returns named variants of a request. In each, one field or list has `size` parts.
-fn enlarged_requests(request_code: i32, size: usize) -> Vec<(String, RemotingCommand)> {
-    let request = remoting_request(request_code, "T");
-    let mut variants = Vec::new();
-    for field in request.ext_fields.keys() {
-        let value = "part_;,".repeat(size);
-        variants.push((field.clone(), request.clone().with_ext(field, value)));
-    }
-
-    let body: Value = serde_json::from_slice(&request.body).unwrap_or_default();
-    for pointer in list_pointers(&body, "") {
-        let mut enlarged_body = body.clone();
-        let list = enlarged_body.pointer_mut(&pointer).unwrap();
-        *list = (0..size).map(|number| numbered(&list[0], number)).collect();
-        variants.push((pointer, request.clone().json_body(&enlarged_body)));
-    }
-
-    if request_code == code::SEND_BATCH_MESSAGE {
-        variants.push(("messages".to_owned(), request.with_body(batch_body(size))));
-    }
-    variants
-}
-
-#[tokio::test]
-async fn the_cost_of_every_request_on_the_event_loop_is_linear_in_its_size() {
+#[test]
+fn the_costs_of_every_request_are_linear_in_its_size() {
     // Shorter lists are kept on the stack, where they cost nothing.
     const SMALL_SIZE: usize = 32;
     const FACTOR: usize = 8;
@@ -381,31 +450,184 @@ async fn the_cost_of_every_request_on_the_event_loop_is_linear_in_its_size() {
 
     Meter::run(async |meter| {
         let client = meter.client();
-        let measure_at = async |size| {
-            let mut costs = Costs::new();
-            for _ in 0..ROUNDS {
-                for request_code in codes() {
-                    for (part, request) in enlarged_requests(request_code, size) {
-                        let name = format!("{} ({request_code}), {part}", code::name(request_code));
-                        meter.measure(&mut costs, &name, client.send(request)).await;
-                    }
-                }
-
-                let grpc_client = meter.grpc_client().await;
-                for method in grpc_methods() {
-                    let call = call_grpc(&grpc_client, method, "T", size);
-                    meter.measure(&mut costs, method, call).await;
+        let measure_at = async |size: usize, costs: &mut Costs| {
+            for request_code in codes() {
+                for part in RemotingPart::all_of(request_code) {
+                    let name = format!("{}, {part:?}", request_name(request_code));
+                    let request = part.enlarge(request_code, size);
+                    meter.measure(costs, &name, client.send(request)).await;
                 }
             }
-            costs
+
+            // The POP requests have skipped all messages, so ReceiveMessage would wait for one.
+            let grpc_client = meter.grpc_client().await;
+            call_grpc(&grpc_client, "SendMessage", "T", 1).await;
+            for method in grpc_methods() {
+                for part in GrpcPart::all_of(method) {
+                    let call = part.call(&grpc_client, method, size);
+                    meter
+                        .measure(costs, &format!("{method}, {part:?}"), call)
+                        .await;
+                }
+            }
         };
 
         // A buffer that doubles its size may be up to twice as large as its content.
-        let small_costs = measure_at(SMALL_SIZE).await;
-        let large_costs = measure_at(FACTOR * SMALL_SIZE).await;
-        assert_growth_within(&small_costs, &large_costs, 2 * FACTOR, READ_BUFFER_BYTES);
-    })
-    .await;
+        let limit = |cost| 2 * FACTOR * cost + READ_BUFFER_BYTES;
+        let small_costs = baseline(async |costs| measure_at(SMALL_SIZE, costs).await).await;
+        let measure_large = async |costs: &mut Costs| measure_at(FACTOR * SMALL_SIZE, costs).await;
+        assert_growth_within(&small_costs, limit, measure_large).await;
+    });
+}
+
+/// The work for a request of a certain size.
+#[derive(Clone, Copy, Default)]
+struct Sample {
+    request_bytes: usize,
+    units: usize,
+}
+
+impl Sample {
+    /// Returns the units for the largest frame, if they keep growing as they have since `smaller`.
+    /// If they have not grown, they are taken to be proportional to the request's size.
+    fn extrapolate(self, smaller: Self) -> usize {
+        let origin = if smaller.units < self.units {
+            smaller
+        } else {
+            Self::default()
+        };
+        let remaining_bytes = MAX_FRAME.saturating_sub(self.request_bytes);
+        let step_count = remaining_bytes.div_ceil(self.request_bytes - origin.request_bytes);
+        self.units + step_count * (self.units - origin.units)
+    }
+}
+
+/// Checks a request at growing sizes, and describes each limit that it exceeds. `measure` gets the
+/// number of elements of the enlarged part. It returns the request's bytes and its cost, or `None`
+/// if no client can send such a request.
+///
+/// The size doubles until the work that is extrapolated for the largest frame is within the limits.
+/// So only the expensive requests are really sent at a large size. If the broker refuses a size,
+/// the largest size that it accepts is less than twice the one that was measured before.
+async fn exceeded_limits(
+    name: &str,
+    measure: impl AsyncFn(usize) -> Option<(usize, Cost)>,
+) -> Vec<String> {
+    let mut violations = Vec::new();
+    let mut samples = BTreeMap::new();
+    let mut size = 2_048;
+    while let Some((request_bytes, cost)) = measure(size).await {
+        let mut work = vec![("turn", cost.longest_turn, MAX_TURN_UNITS)];
+        for (lock, units) in cost.longest_holds {
+            work.push((lock, units, MAX_HOLD_UNITS));
+        }
+
+        let mut needs_larger_size = false;
+        for &(kind, units, limit) in &work {
+            let sample = Sample {
+                request_bytes,
+                units,
+            };
+            let smaller_sample = samples.insert(kind, sample).unwrap_or_default();
+            needs_larger_size |= sample.extrapolate(smaller_sample) > limit;
+        }
+
+        work.push(("log", cost.log_bytes, MAX_LOG_BYTES));
+        for (kind, amount, limit) in work {
+            if amount > limit {
+                violations.push(format!("{name} of size {size}, {kind}: {amount} > {limit}"));
+            }
+        }
+        if !needs_larger_size || !violations.is_empty() {
+            break;
+        }
+        size *= 2;
+    }
+    violations
+}
+
+#[test]
+fn the_costs_of_the_largest_remoting_requests_are_limited() {
+    Meter::run(async |meter| {
+        let address = meter.broker.node.listen_address().to_string();
+        let mut violations = Vec::new();
+        for request_code in codes() {
+            for part in RemotingPart::all_of(request_code) {
+                let measure = async |size: usize| {
+                    // A binary header can be larger than a JSON header.
+                    let mut request = part.enlarge(request_code, size);
+                    request.serialize_type = SerializeType::RocketMq;
+                    let frame_bytes = request.to_frame().len();
+                    if frame_bytes > MAX_FRAME {
+                        return None;
+                    }
+
+                    let client = RemotingClient::new(ClientConfig {
+                        serialize_type: request.serialize_type,
+                        connect_timeout: TIMEOUT,
+                        ..ClientConfig::default()
+                    });
+                    let call = async {
+                        // The broker may refuse a request by closing its connection.
+                        let outcome = client.invoke(&address, request, TIMEOUT).await;
+                        assert!(
+                            !matches!(outcome, Err(InvokeError::Timeout { .. })),
+                            "{outcome:?}"
+                        );
+                    };
+                    let cost = meter.cost_of(call).await;
+                    client.shutdown().await;
+                    Some((frame_bytes, cost))
+                };
+
+                let name = format!("{}, {part:?}", request_name(request_code));
+                violations.extend(exceeded_limits(&name, measure).await);
+            }
+        }
+        assert!(violations.is_empty(), "\n{}", violations.join("\n"));
+    });
+}
+
+#[test]
+fn the_costs_of_the_largest_grpc_requests_are_limited() {
+    Meter::run(async |meter| {
+        let mut violations = Vec::new();
+        for method in grpc_methods() {
+            for part in GrpcPart::all_of(method) {
+                let is_refused = Cell::new(false);
+                let measure = async |size: usize| {
+                    if is_refused.get() {
+                        return None;
+                    }
+
+                    let client = meter.grpc_client().await;
+                    let call = async { is_refused.set(!part.call(&client, method, size).await) };
+                    Some((size * part.element_bytes(), meter.cost_of(call).await))
+                };
+
+                let name = format!("{method}, {part:?}");
+                violations.extend(exceeded_limits(&name, measure).await);
+            }
+        }
+        assert!(violations.is_empty(), "\n{}", violations.join("\n"));
+    });
+}
+
+#[tokio::test]
+async fn one_request_deletes_a_limited_number_of_topics_or_groups() {
+    let rig = TestBroker::start().await;
+    for (request_code, pointer) in [
+        (code::DELETE_TOPIC_IN_BROKER_LIST, "/topicList"),
+        (code::DELETE_SUBSCRIPTION_GROUP_LIST, "/groupNameList"),
+    ] {
+        let list = RemotingPart::Json(pointer.to_owned());
+        let response = rig.admin.send(list.enlarge(request_code, 10_001)).await;
+        assert_eq!(
+            response.remark.as_deref(),
+            Some("the list has more than 10000 names")
+        );
+    }
+    rig.stop().await;
 }
 
 fn heartbeat_request(consumers: impl Iterator<Item = ConsumerData>) -> RemotingCommand {

@@ -27,6 +27,7 @@ use crate::support::TestClient;
 use crate::users::{acl, admin, secured, user};
 
 mod background;
+mod dispatch;
 mod enumeration;
 mod memory_limit;
 mod memory_pools;

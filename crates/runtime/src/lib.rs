@@ -24,12 +24,11 @@ pub mod sync {
     #[cfg(not(feature = "simulation"))]
     pub use std::sync::mpsc;
 
-    pub use parking_lot::MutexGuard;
     #[cfg(not(feature = "simulation"))]
-    pub use parking_lot::{Condvar, Mutex, ReentrantMutex, RwLock};
+    pub use parking_lot::{Condvar, Mutex, MutexGuard, ReentrantMutex, RwLock};
 
     #[cfg(feature = "simulation")]
     pub use crate::simulation::mpsc;
     #[cfg(feature = "simulation")]
-    pub use crate::simulation::sync::{Condvar, Mutex, ReentrantMutex, RwLock};
+    pub use crate::simulation::sync::{Condvar, Mutex, MutexGuard, ReentrantMutex, RwLock};
 }

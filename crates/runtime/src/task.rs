@@ -11,6 +11,8 @@ use tokio_util::task::TaskTracker;
 #[cfg(feature = "simulation")]
 pub use crate::simulation::handle::{Handle, Runtime};
 #[cfg(feature = "simulation")]
+use crate::simulation::meter::{Measurement, Section};
+#[cfg(feature = "simulation")]
 use crate::simulation::scheduler::Executor;
 
 /// Starts a task on the caller's runtime.
@@ -58,6 +60,9 @@ pub fn spawn_blocking<T: Send + 'static>(
 /// over the other tasks of this worker and polls the sockets. A runtime with a single thread, such
 /// as that of a simulation, just runs `work`.
 pub fn block_in_place<T>(work: impl FnOnce() -> T) -> T {
+    #[cfg(feature = "simulation")]
+    let _measurement = Measurement::begin(Section::BlockInPlace);
+
     let flavor = tokio::runtime::Handle::try_current().map(|runtime| runtime.runtime_flavor());
     match flavor {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),

@@ -200,9 +200,21 @@ impl MessageStore {
     /// if that number is within its limit.
     #[inline]
     pub(super) fn excessive_undispatched(&self) -> Option<usize> {
-        let pending_keys = self.index.as_ref().map_or(0, IndexService::pending);
-        let entry_count = self.queues.unwritten_units() + pending_keys;
+        let entry_count = self.undispatched_entries();
         (entry_count > MAX_UNDISPATCHED).then_some(entry_count)
+    }
+
+    /// The number of queue and index entries that wait in memory to be written. Appends are
+    /// rejected while it exceeds [`MAX_UNDISPATCHED`].
+    #[inline]
+    pub fn undispatched_entries(&self) -> usize {
+        let pending_keys = self.index.as_ref().map_or(0, IndexService::pending);
+        self.queues.unwritten_units() + pending_keys
+    }
+
+    /// The sum of [`AppendedRecord::entry_count`] over all appends since the store was opened.
+    pub fn appended_entries(&self) -> u64 {
+        self.counters.appended_entries.load(Ordering::Relaxed)
     }
 
     /// Like [`Self::check_capacity`], but ignores how far the queues and the index lag behind the
@@ -458,6 +470,7 @@ impl MessageStore {
         if self.index.is_some() && record.needs_key_index {
             add_index_key_hashes(message, &mut index_key_hashes);
         }
+        let mut entry_count = u32::from(record.in_consume_queue) + index_key_hashes.len() as u32;
         state.messages_to_dispatch.push(DispatchedMessage {
             queue: message.queue.clone(),
             queue_offset,
@@ -475,12 +488,19 @@ impl MessageStore {
         // Queue the record once more for each of its light queues.
         if let Some(plan) = &record.lmq_dispatch {
             assign_lmq_offsets(state, plan);
+            entry_count += plan.queues.len() as u32;
         }
+
+        let appended_entries = self.appended_entries() + u64::from(entry_count);
+        self.counters
+            .appended_entries
+            .store(appended_entries, Ordering::Relaxed);
 
         AppendedRecord {
             phy_offset,
             queue_offset,
             size,
+            entry_count,
         }
     }
 

@@ -1,5 +1,5 @@
-//! Finds the broker's limits in its source code, and checks that `limits.txt` says for each of them
-//! how users share it.
+//! Finds the limits of the broker and the name server in their source code, and checks that
+//! `limits.txt` says for each of them how users share it.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -8,15 +8,24 @@ use std::path::{Path, PathBuf};
 use memory::MemoryBudget;
 
 const TABLE: &str = include_str!("limits.txt");
-/// The code that serves clients, relative to the root of the repository.
-const SOURCE_DIRECTORIES: [&str; 5] = [
+/// The code of the servers, apart from the libraries in `crates`. All paths are relative to the
+/// root of the repository.
+const SERVER_DIRECTORIES: [&str; 5] = [
     "broker/src",
     "broker/core/src",
     "broker/grpc/src",
-    "crates/memory/src",
-    "crates/remoting/src",
+    "broker/store/src",
+    "namesrv/src",
 ];
-const CONFIG_KEYS: &str = "crates/config/src/broker.rs";
+/// The libraries in `crates` that serve no clients. All others are scanned.
+const CLIENT_AND_BUILD_CRATES: [&str; 2] = ["admin", "protobuf-build"];
+/// The names of the modules and directories that contain only test code.
+const TEST_MODULES: [&str; 4] = ["tests", "fuzz", "simulation", "request_costs"];
+/// Each configuration file, and the source file that defines its keys.
+const CONFIG_FILES: [(&str, &str); 2] = [
+    ("broker.conf", "crates/config/src/broker.rs"),
+    ("namesrv.conf", "crates/config/src/namesrv.rs"),
+];
 /// The calls that create a bounded resource. A constant that is passed to one of them is a limit,
 /// whatever its name.
 const CONSTRUCTORS: [&str; 4] = [
@@ -49,9 +58,18 @@ fn rust_files(directory: &Path) -> Vec<PathBuf> {
 }
 
 fn source_files() -> impl Iterator<Item = PathBuf> {
-    SOURCE_DIRECTORIES
-        .iter()
-        .flat_map(|directory| rust_files(Path::new(directory)))
+    let mut directories = Vec::from(SERVER_DIRECTORIES.map(PathBuf::from));
+    for entry in fs::read_dir("../crates").unwrap() {
+        let entry = entry.unwrap();
+        let name = entry.file_name().into_string().unwrap();
+        if entry.path().is_dir() && !CLIENT_AND_BUILD_CRATES.contains(&name.as_str()) {
+            directories.push(Path::new("crates").join(name).join("src"));
+        }
+    }
+
+    directories
+        .into_iter()
+        .flat_map(|directory| rust_files(&directory))
 }
 
 /// Returns the name of the constant with which `text` begins, if any.
@@ -72,6 +90,7 @@ fn limits_in(source: &str) -> BTreeSet<&str> {
         if let Some(name) = leading_constant(declaration)
             && name.starts_with("MAX_")
             && !declaration[name.len()..].starts_with(": Duration")
+            && !declaration[name.len()..].starts_with(": &str")
         {
             names.insert(name);
         }
@@ -83,10 +102,10 @@ fn limits_in(source: &str) -> BTreeSet<&str> {
     names
 }
 
-fn limits_of_the_broker() -> BTreeSet<Limit> {
+fn limits_of_the_servers() -> BTreeSet<Limit> {
     let mut limits = BTreeSet::new();
 
-    let is_test_code = |part: &str| ["tests", "fuzz", "simulation"].contains(&part);
+    let is_test_code = |part: &str| TEST_MODULES.contains(&part);
     for file in source_files() {
         let path = file.to_str().unwrap();
         if !path.split(['/', '.']).any(is_test_code) {
@@ -96,13 +115,16 @@ fn limits_of_the_broker() -> BTreeSet<Limit> {
         }
     }
 
-    for line in read(CONFIG_KEYS).lines() {
-        if let Some(key) = line.split('"').nth(1)
-            && line.contains(&format!("\"{key}\" max_"))
-        {
-            limits.insert(("broker.conf".to_owned(), key.to_owned()));
+    for (config_file, definitions) in CONFIG_FILES {
+        for line in read(definitions).lines() {
+            if let Some(key) = line.split('"').nth(1)
+                && line.contains(&format!("\"{key}\" max_"))
+            {
+                limits.insert((config_file.to_owned(), key.to_owned()));
+            }
         }
     }
+
     for (pool, _) in MemoryBudget::unlimited().pools() {
         limits.insert(("MemoryBudget".to_owned(), pool.to_owned()));
     }
@@ -150,7 +172,7 @@ fn every_limit_says_how_users_share_it() {
         }
     }
 
-    let limits = limits_of_the_broker();
+    let limits = limits_of_the_servers();
     let missing = Vec::from_iter(limits.difference(&listed_limits));
     let obsolete = Vec::from_iter(listed_limits.difference(&limits));
     assert!(
@@ -188,6 +210,7 @@ fn every_shared_limit_has_a_test_or_is_a_documented_limitation() {
 #[test]
 fn limits_are_recognized_by_their_name_or_their_use() {
     let source = "pub const MAX_ROWS: usize = 1;\nconst MAX_WAIT: Duration = ZERO;\n\
+        const MAX_OFFSET: &str = NAME;\n\
         const PAUSE_MS: u64 = 1;\nlet pool = MemoryPool::new(\n    POOL_BYTES,\n);\n\
         #[cfg(test)]\nmod tests {\nconst MAX_STEPS: usize = 1;\n}";
     assert_eq!(

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::runtime::EnterGuard;
 use tokio::task::JoinHandle;
 
+use super::meter::measure_turns;
 use super::scheduler::Executor;
 
 /// See [`tokio::runtime::Handle`].
@@ -31,7 +32,7 @@ impl Handle {
         let task = Box::pin(task) as _;
         match &self.0 {
             Scheduler::Simulated(executor) => executor.spawn(task),
-            Scheduler::Native(handle) => handle.spawn(task),
+            Scheduler::Native(handle) => handle.spawn(measure_turns(task)),
         }
     }
 

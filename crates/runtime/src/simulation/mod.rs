@@ -6,6 +6,7 @@
 //! thread's `fastrand` generator.
 
 pub(crate) mod handle;
+pub mod meter;
 pub mod mpsc;
 pub(crate) mod net;
 mod process;

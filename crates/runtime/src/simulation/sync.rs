@@ -5,9 +5,10 @@ use std::num::NonZeroUsize;
 use std::time::{Duration, Instant};
 
 use parking_lot::lock_api::{self, GetThreadId};
-use parking_lot::{MutexGuard, RawMutex, RawThreadId, RwLockReadGuard, RwLockWriteGuard};
+use parking_lot::{RawMutex, RawThreadId, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::Notify;
 
+use super::meter::MeteredGuard;
 use super::scheduler::{self, is_simulated};
 
 /// Acquires a lock. This is a macro to avoid the cost of function calls: tests are built without
@@ -22,6 +23,15 @@ macro_rules! acquire {
     };
 }
 
+/// See [`parking_lot::MutexGuard`].
+pub type MutexGuard<'a, T> = MeteredGuard<parking_lot::MutexGuard<'a, T>>;
+
+impl<T> MutexGuard<'_, T> {
+    pub fn unlocked<R>(this: &mut Self, work: impl FnOnce() -> R) -> R {
+        Self::between_holds(this, |guard| parking_lot::MutexGuard::unlocked(guard, work))
+    }
+}
+
 /// See [`parking_lot::Mutex`].
 #[derive(Debug, Default)]
 pub struct Mutex<T>(parking_lot::Mutex<T>);
@@ -32,11 +42,11 @@ impl<T> Mutex<T> {
     }
 
     pub fn lock(&self) -> MutexGuard<'_, T> {
-        acquire!(self.0, try_lock, lock)
+        MeteredGuard::new(acquire!(self.0, try_lock, lock))
     }
 
     pub fn try_lock(&self) -> Option<MutexGuard<'_, T>> {
-        self.0.try_lock()
+        self.0.try_lock().map(MeteredGuard::new)
     }
 
     pub fn get_mut(&mut self) -> &mut T {
@@ -57,12 +67,12 @@ impl<T> RwLock<T> {
         Self(parking_lot::RwLock::new(value))
     }
 
-    pub fn read(&self) -> RwLockReadGuard<'_, T> {
-        acquire!(self.0, try_read, read)
+    pub fn read(&self) -> MeteredGuard<RwLockReadGuard<'_, T>> {
+        MeteredGuard::new(acquire!(self.0, try_read, read))
     }
 
-    pub fn write(&self) -> RwLockWriteGuard<'_, T> {
-        acquire!(self.0, try_write, write)
+    pub fn write(&self) -> MeteredGuard<RwLockWriteGuard<'_, T>> {
+        MeteredGuard::new(acquire!(self.0, try_write, write))
     }
 }
 
@@ -136,11 +146,19 @@ impl Condvar {
         guard: &mut MutexGuard<'_, T>,
         timeout: Duration,
     ) -> WaitTimeoutResult {
+        MeteredGuard::between_holds(guard, |guard| self.release_and_wait(guard, timeout))
+    }
+
+    fn release_and_wait<T>(
+        &self,
+        guard: &mut parking_lot::MutexGuard<'_, T>,
+        timeout: Duration,
+    ) -> WaitTimeoutResult {
         if !is_simulated() {
             return WaitTimeoutResult(self.native.wait_for(guard, timeout).timed_out());
         }
-        let mutex = MutexGuard::mutex(guard);
-        MutexGuard::unlocked(guard, || {
+        let mutex = parking_lot::MutexGuard::mutex(guard);
+        parking_lot::MutexGuard::unlocked(guard, || {
             let result = self.suspend(timeout);
             drop(scheduler::acquire(|| mutex.try_lock()));
             result
