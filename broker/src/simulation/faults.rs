@@ -60,7 +60,7 @@ impl History {
     }
 
     /// Ends the master's process, and returns the end position of its log.
-    fn end_master(&mut self) -> u64 {
+    pub(super) fn end_master(&mut self) -> u64 {
         // In a real broker, a store thread writes those records to the log for which no request is
         // waiting. The simulation has no such thread, so write these records here.
         self.store().drive();

@@ -28,6 +28,7 @@ mod link;
 mod lite;
 mod lite_expiry;
 mod machine;
+mod master_startup;
 mod model;
 mod process;
 mod producers;

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use admin::{AdminClient, AdminError};
@@ -916,12 +916,10 @@ async fn lost_or_stale_config_files_do_not_change_the_metadata() {
     cluster.end().await;
 }
 
-/// In this test, each store directory was used by a broker in another mode, before the broker's
-/// first start as a dledger member.
-#[apply(simulated_test!)]
-async fn metadata_in_config_files_from_before_the_first_start_reaches_the_whole_group() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut cluster = DLedgerCluster::prepare(dir.path(), 3, "ASYNC_FLUSH", "").await;
+/// Starts a group in which each store directory was used by a broker in another mode before.
+/// Returns the group, and the metadata that this broker has left in its config files.
+async fn start_with_old_config_files(dir: &Path) -> (DLedgerCluster, MetadataRows) {
+    let mut cluster = DLedgerCluster::prepare(dir, 3, "ASYNC_FLUSH", "").await;
     let topics = r#"{"dataVersion":{"counter":4,"timestamp":1},"topicConfigTable":{
         "topic-old":{"order":false,"perm":6,"readQueueNums":5,"topicFilterType":"SINGLE_TAG","topicName":"topic-old","topicSysFlag":0,"writeQueueNums":5}}}"#;
     let groups = r#"{"dataVersion":{"counter":2,"timestamp":1},"subscriptionGroupTable":{
@@ -936,9 +934,37 @@ async fn metadata_in_config_files_from_before_the_first_start_reaches_the_whole_
     }
 
     cluster.all_sure().await;
-    let wanted: MetadataRows = [("group-old", 7), ("topic-old", 5)]
+    let old_rows: MetadataRows = [("group-old", 7), ("topic-old", 5)]
         .map(|(name, number)| (name.to_owned(), number))
         .into();
+    (cluster, old_rows)
+}
+
+/// Nobody changes any metadata before the files are lost, because the first change would write all
+/// metadata to the log anyway.
+#[apply(simulated_test!)]
+async fn an_idle_leader_writes_the_metadata_of_its_config_files_to_the_log() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut cluster, wanted) = start_with_old_config_files(dir.path()).await;
+    tokio::time::sleep(Duration::from_secs(3)).await;
+
+    for node in &mut cluster.nodes {
+        node.kill();
+    }
+    for node in &mut cluster.nodes {
+        fs::remove_dir_all(node.store.join("config")).unwrap();
+        node.start();
+    }
+
+    let leader = cluster.taking().await;
+    assert_eq!(cluster.all_alike(leader).await, wanted);
+    cluster.end().await;
+}
+
+#[apply(simulated_test!)]
+async fn metadata_in_config_files_from_before_the_first_start_reaches_the_whole_group() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut cluster, wanted) = start_with_old_config_files(dir.path()).await;
     let leader = cluster.taking().await;
     assert_eq!(cluster.all_alike(leader).await, wanted);
 

@@ -1113,3 +1113,81 @@ impl<'a> BrokerGroupElectionView<'a> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use protocol::controller::ElectionTimeout;
+
+    use super::*;
+
+    const GROUP: &str = "group";
+    const LOG_ID: u64 = 7;
+
+    /// Returns a table with one group, in which member 1 is the master and member 2 is in sync.
+    fn table_with_pair() -> BrokerGroupStateTable {
+        let state = BrokerGroupState {
+            cluster: String::new(),
+            broker_name: GROUP.to_owned(),
+            version: 1,
+            log_id: LOG_ID,
+            epoch: 1,
+            master: 1,
+            master_session: 1,
+            election_timeout: ElectionTimeout::default(),
+            in_sync: BTreeSet::from([1, 2]),
+            leaving_in_sync: BTreeSet::new(),
+            members: BTreeMap::from([1, 2].map(|id| (id, ReplicaAddresses::default()))),
+            election: MasterElectionRecord {
+                reason: ElectionReason::Created,
+                previous_master: None,
+                time_ms: 0,
+            },
+        };
+
+        let mut table = BrokerGroupStateTable::default();
+        assert!(table.apply(GroupStateChange {
+            broker_name: GROUP.to_owned(),
+            expected_version: None,
+            state: Some(state),
+        }));
+        table
+    }
+
+    /// Returns the member that is elected when the master restarts after a power cut, while its
+    /// slave has a log with the id `slave_log_id`.
+    fn winner_after_power_cut(slave_log_id: u64) -> Option<ReplicaId> {
+        let master = ReplicaHeartbeat {
+            broker_name: GROUP.to_owned(),
+            id: 1,
+            session: 2,
+            log_id: Some(LOG_ID),
+            max_phy_offset: 100,
+            is_trusted: false,
+            may_lead: true,
+            ..ReplicaHeartbeat::default()
+        };
+        let slave = ReplicaHeartbeat {
+            id: 2,
+            log_id: Some(slave_log_id),
+            is_trusted: true,
+            ..master.clone()
+        };
+
+        let now = Duration::ZERO;
+        let table = table_with_pair();
+        let mut controller = Controller::new(now);
+        controller.record(&table, 1, master, now).unwrap();
+        controller.record(&table, 2, slave, now).unwrap();
+
+        let change = controller.decide(&table, GROUP, now, 0)?;
+        change.state.map(|state| state.master)
+    }
+
+    /// An in-sync member may restart with a volume from before the group was restored. Electing it
+    /// would replace the group's log with the old one.
+    #[test]
+    fn an_in_sync_member_with_another_log_id_is_not_elected() {
+        assert_eq!(winner_after_power_cut(LOG_ID), Some(2));
+        assert_eq!(winner_after_power_cut(LOG_ID + 1), None);
+    }
+}

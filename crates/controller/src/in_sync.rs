@@ -398,4 +398,29 @@ mod tests {
         tracker.set_committed(&BTreeSet::from([1]));
         assert_eq!(tracker.update_watermarks(1).confirm_offset, u64::MAX);
     }
+
+    /// The slave reconnects with a shorter log, for example after a power cut. Its old connection
+    /// may still deliver events, which describe a log that the slave no longer has.
+    #[test]
+    fn events_of_a_replaced_connection_are_ignored() {
+        let now = Duration::ZERO;
+        let in_sync = BTreeSet::from([1, 2]);
+        let mut tracker = SyncStateSetTracker::new(1, &in_sync, ElectionTimeout::default(), now);
+        let old_connection = tracker.connect(2, 100, 100, now);
+        let new_connection = tracker.connect(2, 100, 200, now);
+
+        // A late acknowledgement confirms no message, and a late heartbeat renews no lease.
+        assert!(!tracker.report(old_connection, 200, 200, now));
+        tracker.confirm_heartbeat(old_connection, now);
+        let watermarks = tracker.update_watermarks(1);
+        assert_eq!(watermarks.confirm_offset, 100);
+        assert_eq!(watermarks.master_lease_until, None);
+
+        // The slave stays in the in-sync set when its old connection closes.
+        tracker.disconnect(old_connection);
+        assert!(!tracker.review(now, || unreachable!()));
+
+        assert!(tracker.report(new_connection, 200, 200, now));
+        assert_eq!(tracker.update_watermarks(1).confirm_offset, 200);
+    }
 }
