@@ -85,7 +85,8 @@ pub fn record(bytes: &[u8]) {
 fn verify(log: &[u8]) {
     let log_end = log.len() as u64;
     let read_at = |position, buffer: &mut [u8]| Ok(read_slice(log, 0, position, buffer));
-    let corruptions = verify_log(&read_at, SEGMENT, 0..log_end).unwrap_or_else(|e| panic!("{e}"));
+    let (corruptions, _) =
+        verify_log(&read_at, SEGMENT, 0..log_end).unwrap_or_else(|e| panic!("{e}"));
 
     for corruption in corruptions {
         let range = corruption.range;

@@ -222,7 +222,8 @@ impl ReadOnlyCommitLog {
             None => search_log_end(read_at, segment_size, &bases).map_err(read_error)?,
         };
         let range = start..end.max(start);
-        let corrupted = verify_log(read_at, segment_size, range.clone()).map_err(read_error)?;
+        let (corrupted, _) =
+            verify_log(read_at, segment_size, range.clone()).map_err(read_error)?;
         Ok((range, corrupted))
     }
 

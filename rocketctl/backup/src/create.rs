@@ -4,27 +4,29 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
-use futures::{StreamExt as _, TryStreamExt as _};
-use store::{DurableCommitLogRange, ReadOnlyCommitLog};
+use store::{CorruptedRecords, DurableCommitLogRange, ReadOnlyCommitLog};
 
 use crate::manifest::{
     BackupCommitLogPart, BackupManifest, BackupObjectDescriptor, NamedBackup, STATE_DIRS,
     USERS_FILE, VERSION, checksum, object_name,
 };
 use crate::plan::{
-    MAX_PART, RECORD_HEADER_BYTES, normalized, plan_parts, tail, without_logged_passwords,
+    MAX_PART, RECORD_HEADER_BYTES, file_start, normalized, overlap, plan_parts, tail,
+    without_logged_passwords,
 };
 use crate::prune::prune_from;
+use crate::upload::{LogUploader, blocking, find_corrupted_in_store};
 use crate::{BackupError, BackupObjectDamage, BackupPruneSummary, BackupRepository};
 
-/// The number of log parts that are read and uploaded concurrently.
-pub(crate) const CONCURRENT_TRANSFERS: usize = 2;
 /// A long-running backup process checks at this interval whether the repository still has all
 /// objects of the newest backup. Objects can go missing if somebody moves or deletes them.
 const CHECK_INTERVAL_MS: u64 = 3_600_000;
 /// The maximum number of attempts at a backup. An attempt fails if retention deletes a file that
 /// the attempt was about to read.
 const ATTEMPTS: usize = 10;
+/// How many intact bytes must be equal to recognize a log whose tail is corrupted. Zeros do not
+/// count, because the padding of any log consists of them.
+const MIN_EQUAL_BYTES: usize = 512;
 /// The name of the marker file that exists while a broker uses the store.
 const IN_USE_FILE: &str = "abort";
 /// How long a backup waits for a running dledger member to record on disk how far its log is synced
@@ -63,6 +65,9 @@ pub struct BackupCreateOutcome {
     /// This happens while the broker copies its log from another broker. Nothing is saved until the
     /// store has caught up.
     pub lagging_store_end_phy_offset: Option<u64>,
+    /// The records of which the backup has only a corrupted copy, each with the store's log file
+    /// that contains them. Every backup checks whether the broker has repaired them.
+    pub corrupted_records: Vec<(PathBuf, CorruptedRecords)>,
 }
 
 /// How the store's log relates to the log of the last backup.
@@ -177,8 +182,8 @@ impl BackupSourceStore {
     /// No new backup is written if nothing has changed, or if the store's log is only a prefix of
     /// the log in the last backup. The outcome then describes the last backup.
     ///
-    /// Returns `None` if the broker's retention deleted a log file before the file was read. The
-    /// caller must then try again.
+    /// Returns `None` if the broker's retention deleted a log file before the file was read, or if
+    /// the log was truncated while it was read. The caller must then try again.
     ///
     /// # Errors
     ///
@@ -229,6 +234,7 @@ impl BackupSourceStore {
                     saved_phy_offsets: last_manifest.start()..last_manifest.end_phy_offset,
                     expired_unsaved_phy_offsets: None,
                     lagging_store_end_phy_offset: Some(extent.range.end),
+                    corrupted_records: corrupted_records(&log, last_manifest),
                 }));
             }
         };
@@ -259,41 +265,48 @@ impl BackupSourceStore {
         let valid_parts = &last_manifest.log[..valid_part_count];
         let (reused_parts, ranges_to_upload) = plan_log_upload(valid_parts, &extent);
         new_manifest.log = reused_parts;
+        new_manifest.segment_size = extent.segment_size;
+        inherit_findings(last_manifest, valid_parts, &extent, &mut new_manifest);
+        let mut uploader = LogUploader {
+            repository,
+            log: &log,
+            saved_parts: valid_parts,
+            manifest: &mut new_manifest,
+            unverified_files: BTreeSet::new(),
+            uploaded_bytes: 0,
+        };
 
         // If a reused part is missing from the repository, upload that part again.
-        let Some(reuploaded_bytes) = reupload_missing_parts(
-            repository,
-            &log,
-            extent.segment_size,
-            &missing_objects,
-            &mut new_manifest,
-        )
-        .await?
-        else {
+        if reupload_missing_parts(&mut uploader, &missing_objects)
+            .await?
+            .is_none()
+        {
             return Ok(None);
-        };
-        uploaded_bytes += reuploaded_bytes;
+        }
         if is_object_check_due {
             self.last_object_reupload_ms = now_ms;
         }
 
-        // Upload the ranges of the log that no reused part covers.
-        let Some(new_log_bytes) = upload_rest_of_log(
-            repository,
-            log,
-            &extent,
-            ranges_to_upload,
-            &mut new_manifest,
-        )
-        .await?
+        // Upload the ranges of the log that no reused part covers, and those that were repaired.
+        let Some(log_bytes) = upload_rest_of_log(uploader, &extent, &ranges_to_upload).await?
         else {
             return Ok(None);
         };
-        uploaded_bytes += new_log_bytes;
+        uploaded_bytes += log_bytes;
+
+        // If a slave has truncated its log meanwhile, the removed records look corrupted.
+        if !new_manifest.corrupted.is_empty() {
+            let owned_log = log.clone();
+            let current_extent = blocking(move || owned_log.extent()).await?;
+            if current_extent.range.end < extent.range.end {
+                return Ok(None);
+            }
+        }
 
         // The manifest is written last, so that the backup is either complete or does not exist.
         self.write_manifest_if_changed(
             repository,
+            &log,
             new_manifest,
             uploaded_bytes,
             expired_unsaved_range,
@@ -352,10 +365,11 @@ impl BackupSourceStore {
     }
 
     /// Completes a backup by writing `new_manifest`, unless nothing has changed since the last
-    /// backup. `uploaded_bytes` and `expired_unsaved_range` are needed only for the outcome.
+    /// backup. `log`, `uploaded_bytes` and `expired_unsaved_range` are needed only for the outcome.
     async fn write_manifest_if_changed(
         &mut self,
         repository: &BackupRepository,
+        log: &ReadOnlyCommitLog,
         new_manifest: BackupManifest,
         mut uploaded_bytes: u64,
         expired_unsaved_range: Option<Range<u64>>,
@@ -371,6 +385,7 @@ impl BackupSourceStore {
             saved_phy_offsets: manifest.start()..manifest.end_phy_offset,
             expired_unsaved_phy_offsets: expired_unsaved_range,
             lagging_store_end_phy_offset: None,
+            corrupted_records: corrupted_records(log, manifest),
         };
 
         // If the new manifest differs from the last manifest only in its time, nothing has changed.
@@ -426,6 +441,41 @@ fn begin_manifest(
     }
 }
 
+/// Copies from the backup `last` to `next` what is known about the records in `valid_parts`, the
+/// parts that still match the store's log.
+fn inherit_findings(
+    last: &BackupManifest,
+    valid_parts: &[BackupCommitLogPart],
+    extent: &DurableCommitLogRange,
+    next: &mut BackupManifest,
+) {
+    let valid_end = valid_parts.last().map_or(0, |part| part.range().end);
+    if last.verified_end <= valid_end {
+        next.verified_end = last.verified_end;
+    }
+
+    next.corrupted.clone_from(&last.corrupted);
+    next.corrupted
+        .retain(|entry| (extent.range.start..valid_end).contains(&entry.range.start));
+}
+
+/// Returns the corrupted records of a backup, each with the file of `log` that contains them.
+fn corrupted_records(
+    log: &ReadOnlyCommitLog,
+    manifest: &BackupManifest,
+) -> Vec<(PathBuf, CorruptedRecords)> {
+    let mut files_and_records = Vec::new();
+    for entry in &manifest.corrupted {
+        let file = file_start(entry.range.start, manifest.segment_size);
+        let records = CorruptedRecords {
+            range: entry.range.clone(),
+            first_message: entry.first_message.clone(),
+        };
+        files_and_records.push((log.dir().join(format!("{file:020}")), records));
+    }
+    files_and_records
+}
+
 /// Adds the store's metadata files to the manifest `next`. Uploads each file that has changed since
 /// the backup `last`, or whose object is in `missing_objects`. Returns the number of uploaded
 /// bytes.
@@ -474,25 +524,21 @@ fn plan_log_upload(
 }
 
 /// Uploads `ranges` of the log as new parts of the backup, and completes the description of the log
-/// in `manifest`. `extent` describes the durable range of the store's log.
+/// in the new manifest. `extent` describes the durable range of the store's log.
 ///
 /// Returns the number of uploaded bytes, or `None` if a log file was deleted in the meantime.
 async fn upload_rest_of_log(
-    repository: &BackupRepository,
-    log: ReadOnlyCommitLog,
+    mut uploader: LogUploader<'_>,
     extent: &DurableCommitLogRange,
-    ranges: Vec<Range<u64>>,
-    manifest: &mut BackupManifest,
+    ranges: &[Range<u64>],
 ) -> Result<Option<u64>, BackupError> {
-    let segment_size = extent.segment_size;
-    let Some(parts) = upload_parts(repository, &log, segment_size, ranges, manifest.time).await?
-    else {
+    if uploader.append(ranges).await?.is_none() || uploader.refresh().await?.is_none() {
         return Ok(None);
-    };
-    let uploaded_bytes = parts.iter().map(|part| part.object.length).sum();
+    }
 
-    manifest.log.extend(parts);
-    manifest.segment_size = segment_size;
+    let segment_size = extent.segment_size;
+    let log = uploader.log.clone();
+    let manifest = uploader.manifest;
     manifest.end_phy_offset = manifest
         .log
         .last()
@@ -505,75 +551,57 @@ async fn upload_rest_of_log(
         return Ok(None);
     };
     manifest.tail_checksum = checksum(&normalized(&tail_bytes, manifest.dledger));
-    Ok(Some(uploaded_bytes))
+    Ok(Some(uploader.uploaded_bytes))
 }
 
-/// Uploads again the log parts that `manifest` lists but the repository has lost. Each part is a
-/// range of the commit log that is stored as one object. `missing_objects` has the names of the
-/// lost objects.
+/// Uploads again the log parts that the new manifest lists but the repository has lost. Each part
+/// is a range of the commit log that is stored as one object. `missing_objects` has the names of
+/// the lost objects.
 ///
-/// Returns the number of uploaded bytes, or `None` if the broker has meanwhile deleted a log file
-/// that is needed.
+/// Returns `None` if the broker has meanwhile deleted a log file that is needed.
 ///
 /// # Errors
 ///
 /// Fails if the store's bytes in the range of a lost part differ from the bytes that were saved. A
-/// dledger log is exempt, because a restore rewrites the headers of its entries. For such a log,
-/// the store's current bytes are uploaded instead.
+/// dledger log is exempt, because a restore rewrites the headers of its entries. So is a part that
+/// was saved with corrupted records. In these cases, the store's current bytes are uploaded.
 async fn reupload_missing_parts(
-    repository: &BackupRepository,
-    log: &ReadOnlyCommitLog,
-    segment_size: u64,
+    uploader: &mut LogUploader<'_>,
     missing_objects: &BTreeSet<String>,
-    manifest: &mut BackupManifest,
-) -> Result<Option<u64>, BackupError> {
-    let mut uploaded_bytes = 0;
+) -> Result<Option<()>, BackupError> {
+    let repository = uploader.repository;
+    let manifest = &mut *uploader.manifest;
+    let segment_size = manifest.segment_size;
+
     for part in &mut manifest.log {
         let name = part.name();
         if !missing_objects.contains(&name) {
             continue;
         }
 
-        let log = log.clone();
+        let log = uploader.log.clone();
         let range = part.range();
         let Some(bytes) = blocking(move || log.read(segment_size, range)).await? else {
             return Ok(None);
         };
         if !part.object.matches_content(&bytes) {
-            if !manifest.dledger {
+            let mut entries = manifest.corrupted.iter();
+            let was_corrupted = entries.any(|entry| overlap(&entry.range, &part.range()).is_some());
+            if !manifest.dledger && !was_corrupted {
                 return Err(repository.damaged(&name, BackupObjectDamage::Irreplaceable));
             }
-            // Committed entries of a dledger log change only when a restore rewrites their headers.
-            // The difference therefore means that the part was saved before a restore. Save the
-            // current bytes as a new object.
+
+            // Save the current bytes as a new object. They may also differ because of corruption,
+            // so their file must be verified.
             part.object = BackupObjectDescriptor::of(manifest.time, &bytes);
+            let file = file_start(part.start_phy_offset, segment_size);
+            uploader.unverified_files.insert(file);
         }
 
-        uploaded_bytes += part.object.length;
+        uploader.uploaded_bytes += part.object.length;
         repository.put(&part.name(), bytes).await?;
     }
-    Ok(Some(uploaded_bytes))
-}
-
-/// Uploads each of these ranges of the log as a part, and reports the progress. Returns `None` if a
-/// log file was deleted in the meantime.
-async fn upload_parts(
-    repository: &BackupRepository,
-    log: &ReadOnlyCommitLog,
-    segment_size: u64,
-    ranges: Vec<Range<u64>>,
-    time: i64,
-) -> Result<Option<Vec<BackupCommitLogPart>>, BackupError> {
-    let mut advance =
-        repository.track_progress(ranges.iter().map(|range| range.end - range.start).sum());
-    let uploads = futures::stream::iter(ranges)
-        .map(|range| upload_part(repository, log, segment_size, range, time))
-        .buffered(CONCURRENT_TRANSFERS)
-        .map_ok(|part| part.inspect(|part| advance(part.object.length)));
-    let parts = uploads
-        .try_collect::<Vec<Option<BackupCommitLogPart>>>()
-        .await?;
-    Ok(parts.into_iter().collect())
+    Ok(Some(()))
 }
 
 /// Returns the names of the objects of a backup that are no longer in the repository.
@@ -601,10 +629,103 @@ async fn compare_logs(
         return Ok(BackupLogContinuity::StoreLags);
     }
 
-    let log = log.clone();
-    let extent = extent.clone();
-    let last = last.clone();
-    blocking(move || check_continuity(&log, &extent, &last)).await
+    let owned_log = log.clone();
+    let owned_extent = extent.clone();
+    let owned_last = last.clone();
+    let continuity =
+        blocking(move || check_continuity(&owned_log, &owned_extent, &owned_last)).await?;
+
+    let part_count = last.log.len();
+    let seems_truncated = match continuity {
+        BackupLogContinuity::Continues(valid_count) => valid_count < part_count,
+        BackupLogContinuity::Diverged => true,
+        BackupLogContinuity::SavedLogExpired | BackupLogContinuity::StoreLags => false,
+    };
+    if seems_truncated && tails_differ_only_by_corruption(repository, log, extent, last).await? {
+        return Ok(BackupLogContinuity::Continues(part_count));
+    }
+    Ok(continuity)
+}
+
+/// Whether the store has the last bytes of the log in the backup `last`, except where the store or
+/// the backup is corrupted. Such a difference does not mean that the log was truncated.
+///
+/// Corrupted bytes are no evidence that the logs are the same. So the comparison continues
+/// backwards until it has found [`MIN_EQUAL_BYTES`], and fails if the logs have fewer.
+async fn tails_differ_only_by_corruption(
+    repository: &BackupRepository,
+    log: &ReadOnlyCommitLog,
+    extent: &DurableCommitLogRange,
+    last: &BackupManifest,
+) -> Result<bool, BackupError> {
+    let size = last.segment_size;
+    if extent.segment_size != size || extent.range.end < last.end_phy_offset {
+        return Ok(false);
+    }
+
+    let mut corrupted = Vec::from_iter(last.corrupted_ranges());
+    let mut verified_files = BTreeSet::new();
+    let mut end = last.end_phy_offset;
+    let mut equal_count = 0;
+
+    while equal_count < MIN_EQUAL_BYTES {
+        let window = tail(last.start(), end, size);
+        if window.is_empty() {
+            return Ok(false);
+        }
+
+        let Some(saved_bytes) = find_saved_bytes(repository, last, &window).await? else {
+            return Ok(false);
+        };
+        let owned_log = log.clone();
+        let read_range = window.clone();
+        let store_bytes = blocking(move || owned_log.read(size, read_range)).await?;
+        let Some(store_bytes) = store_bytes.filter(|bytes| bytes.len() == saved_bytes.len()) else {
+            return Ok(false);
+        };
+
+        // The store may have another log, in which only the start of a file is a known record
+        // boundary.
+        let file = file_start(window.start, size);
+        if verified_files.insert(file) {
+            let file_range = file..extent.range.end.min(file + size);
+            let corrupted_in_store = find_corrupted_in_store(log, size, file_range).await?;
+            corrupted.extend(corrupted_in_store.into_iter().map(|records| records.range));
+        }
+
+        // The next window ends before this one, and skips a corrupted range that extends backwards.
+        end = window.start;
+        let normalized_saved = normalized(&saved_bytes, last.dledger);
+        let normalized_store = normalized(&store_bytes, last.dledger);
+        for (index, position) in window.enumerate() {
+            if let Some(range) = corrupted.iter().find(|range| range.contains(&position)) {
+                end = end.min(range.start);
+            } else if saved_bytes[index] == store_bytes[index] {
+                equal_count += usize::from(saved_bytes[index] != 0);
+            } else if normalized_saved[index] != normalized_store[index] {
+                return Ok(false);
+            }
+        }
+    }
+    Ok(true)
+}
+
+/// Downloads `range` of the log in `backup`. Returns `None` if one of its parts is lost.
+async fn find_saved_bytes(
+    repository: &BackupRepository,
+    backup: &BackupManifest,
+    range: &Range<u64>,
+) -> Result<Option<Vec<u8>>, BackupError> {
+    let mut saved_bytes = Vec::new();
+    for part in &backup.log {
+        if let Some(common) = overlap(&part.range(), range) {
+            let Some(bytes) = repository.find_in_part(part, &common).await? else {
+                return Ok(None);
+            };
+            saved_bytes.extend(bytes);
+        }
+    }
+    Ok(Some(saved_bytes))
 }
 
 /// Whether the store's `log` is a proper prefix of the log in `last_backup`. That is the case if
@@ -863,38 +984,4 @@ fn read(path: &Path) -> Result<Option<Vec<u8>>, BackupError> {
         }
         Err(e) => Err(BackupError::io("read", path)(e)),
     }
-}
-
-/// Runs `work`, which reads files, on a thread that is allowed to block.
-pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    match tokio::task::spawn_blocking(work).await {
-        Ok(result) => result,
-        Err(error) => std::panic::resume_unwind(error.into_panic()),
-    }
-}
-
-/// Uploads a part of the log. Returns `None` if the log file that contained the part was deleted.
-async fn upload_part(
-    repository: &BackupRepository,
-    log: &ReadOnlyCommitLog,
-    segment_size: u64,
-    range: Range<u64>,
-    time: i64,
-) -> Result<Option<BackupCommitLogPart>, BackupError> {
-    let log = log.clone();
-    let start_phy_offset = range.start;
-    let read = blocking(move || {
-        let bytes = log.read(segment_size, range)?;
-        Ok::<_, BackupError>(bytes.map(|bytes| (BackupObjectDescriptor::of(time, &bytes), bytes)))
-    });
-    let Some((object, bytes)) = read.await? else {
-        return Ok(None);
-    };
-
-    let part = BackupCommitLogPart {
-        start_phy_offset,
-        object,
-    };
-    repository.put(&part.name(), bytes).await?;
-    Ok(Some(part))
 }

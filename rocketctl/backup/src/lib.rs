@@ -18,7 +18,8 @@
 //! reuses the objects of earlier ones and adds what is new. Times are milliseconds since 1970,
 //! padded to 15 digits.
 //!
-//! [`plan`] makes the decisions, in pure functions. `create`, `restore` and `prune` do the I/O.
+//! [`plan`] makes the decisions, in pure functions. `create`, `upload`, `restore` and `prune` do
+//! the I/O.
 
 mod create;
 mod error;
@@ -32,6 +33,7 @@ mod prune;
 mod records;
 mod restore;
 mod s3;
+mod upload;
 
 pub use create::{BackupCreateOutcome, BackupSourceStore};
 pub use error::{BackupError, BackupObjectDamage};

@@ -3,6 +3,7 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
+use store::CorruptedRecords;
 
 /// The directories of the store that are saved in addition to the log. The consume queues and the
 /// index are not saved, because a broker rebuilds them from the log.
@@ -51,6 +52,13 @@ pub struct BackupManifest {
     pub tail_checksum: String,
     /// The parts of the CommitLog, in order and without gaps. No part spans two files.
     pub log: Vec<BackupCommitLogPart>,
+    /// The start of a record or a Raft frame, at which the next backup continues to verify the log.
+    /// It is 0 if no such position is known.
+    #[serde(default)]
+    pub verified_end: u64,
+    /// The ranges of the log that were corrupted when they were saved, in order.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub corrupted: Vec<CorruptedLogRange>,
     /// The backed-up files other than the CommitLog, keyed by their path in the store's directory.
     pub files: BTreeMap<String, BackupObjectDescriptor>,
 }
@@ -87,6 +95,23 @@ pub struct BackupCommitLogPart {
     pub start_phy_offset: u64,
     #[serde(flatten)]
     pub object: BackupObjectDescriptor,
+}
+
+/// The stored form of [`CorruptedRecords`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct CorruptedLogRange {
+    pub range: Range<u64>,
+    pub first_message: Option<String>,
+}
+
+impl From<CorruptedRecords> for CorruptedLogRange {
+    fn from(records: CorruptedRecords) -> Self {
+        Self {
+            range: records.range,
+            first_message: records.first_message,
+        }
+    }
 }
 
 /// Identifies the content of an object, and the backup that uploaded it.
@@ -152,6 +177,11 @@ impl BackupManifest {
             .map_or(self.end_phy_offset, |part| part.start_phy_offset)
     }
 
+    /// The log positions of the [`Self::corrupted`] ranges.
+    pub(crate) fn corrupted_ranges(&self) -> impl Iterator<Item = Range<u64>> {
+        self.corrupted.iter().map(|entry| entry.range.clone())
+    }
+
     /// All objects that belong to the backup, with their names.
     pub fn objects(&self) -> impl Iterator<Item = (String, &BackupObjectDescriptor)> {
         let log = self.log.iter().map(|part| (part.name(), &part.object));
@@ -200,8 +230,8 @@ impl BackupManifest {
             .ok_or(InvalidManifest::Damaged)
     }
 
-    /// Whether the manifest is plausible: its sizes are valid, its log parts are in order, and its
-    /// file paths are allowed.
+    /// Whether the manifest is plausible: its sizes are valid, its log parts and corrupted ranges
+    /// are in order, and its file paths are allowed.
     fn is_consistent(&self) -> bool {
         // Check the sizes before the order, because `range` adds a position and a length, which
         // could overflow.
@@ -210,6 +240,9 @@ impl BackupManifest {
             && self
                 .log
                 .is_sorted_by(|a, b| a.range().end <= b.start_phy_offset)
+            && self
+                .corrupted_ranges()
+                .is_sorted_by(|a, b| a.end <= b.start)
             && self.files.keys().all(|path| Self::is_allowed_path(path))
     }
 

@@ -11,7 +11,9 @@ use object_store::{ObjectStore, ObjectStoreExt as _};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::manifest::{BackupManifest, BackupObjectDescriptor, InvalidManifest, NamedBackup};
+use crate::manifest::{
+    BackupCommitLogPart, BackupManifest, BackupObjectDescriptor, InvalidManifest, NamedBackup,
+};
 use crate::s3::{MissingS3Credentials, S3Settings};
 use crate::{BackupError, BackupObjectDamage};
 
@@ -163,7 +165,7 @@ impl BackupRepository {
         }
     }
 
-    pub(crate) async fn put(&self, name: &str, bytes: Vec<u8>) -> Result<(), BackupError> {
+    pub(crate) async fn put(&self, name: &str, bytes: impl Into<Bytes>) -> Result<(), BackupError> {
         // The objects contain passwords, and `object_store` cannot set the mode of its files, so
         // make the directory `objects` private. The repository's own directory may be shared with
         // other users, so its mode is not changed.
@@ -173,7 +175,7 @@ impl BackupRepository {
         }
 
         let path = self.path(name);
-        let put = self.store.put(&path, Bytes::from(bytes).into());
+        let put = self.store.put(&path, bytes.into().into());
         put.await.map(drop).map_err(|e| self.failed(&e))
     }
 
@@ -293,6 +295,24 @@ impl BackupRepository {
     ) -> Result<Bytes, BackupError> {
         let result = self.store.get_range(&self.path(name), range).await;
         result.map_err(|error| self.failed(&error))
+    }
+
+    /// Reads the log positions `range` from `part`, without verifying the part's checksum. Returns
+    /// `None` if the part's object is missing or too short.
+    pub(crate) async fn find_in_part(
+        &self,
+        part: &BackupCommitLogPart,
+        range: &Range<u64>,
+    ) -> Result<Option<Bytes>, BackupError> {
+        let path = self.path(&part.name());
+        match self.store.head(&path).await {
+            Ok(object) if object.size >= part.object.length => {}
+            Ok(_) | Err(object_store::Error::NotFound { .. }) => return Ok(None),
+            Err(error) => return Err(self.failed(&error)),
+        }
+
+        let offsets = range.start - part.start_phy_offset..range.end - part.start_phy_offset;
+        self.get_range(&part.name(), offsets).await.map(Some)
     }
 
     pub(crate) async fn manifest(&self, name: &str) -> Result<BackupManifest, BackupError> {

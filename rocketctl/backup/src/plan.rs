@@ -28,6 +28,17 @@ pub fn tail(start: u64, end: u64, segment_size: u64) -> Range<u64> {
     end.saturating_sub(TAIL).max(file_start).max(start)..end
 }
 
+/// The position at which the log file that contains `position` starts.
+pub(crate) fn file_start(position: u64, segment_size: u64) -> u64 {
+    position - position % segment_size
+}
+
+/// The positions that two ranges have in common, if there are any.
+pub(crate) fn overlap(a: &Range<u64>, b: &Range<u64>) -> Option<Range<u64>> {
+    let common = a.start.max(b.start)..a.end.min(b.end);
+    (!common.is_empty()).then_some(common)
+}
+
 /// Normalizes bytes of a log, so that they can be compared with a backup.
 ///
 /// A restore changes the frame headers in the log of a dledger group. Normalization hides these

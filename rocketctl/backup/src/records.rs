@@ -1,4 +1,4 @@
-//! Checks the records of a backed-up log while its parts are downloaded.
+//! Checks the records of a backed-up log while its parts are uploaded or downloaded.
 //!
 //! The checksum of a part only shows that the part has not changed since its upload. A record may
 //! have been corrupted on the broker's disk before that.
@@ -6,6 +6,7 @@
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::io;
+use std::ops::Range;
 
 use bytes::Bytes;
 use store::{CorruptedRecords, FRAME_HEADER, ReadAt};
@@ -13,13 +14,13 @@ use tokio::sync::mpsc;
 
 use crate::manifest::BackupManifest;
 
-/// The content of a part, and the log position at which it starts.
-pub(crate) struct DownloadedPart {
+/// Consecutive bytes of a log, such as a part, and the log position at which they start.
+pub(crate) struct LogPiece {
     pub(crate) start: u64,
     pub(crate) bytes: Bytes,
 }
 
-impl DownloadedPart {
+impl LogPiece {
     fn end(&self) -> u64 {
         self.start + self.bytes.len() as u64
     }
@@ -27,8 +28,8 @@ impl DownloadedPart {
 
 /// Reads a log from parts that arrive in order. Keeps only the parts that the last read needed.
 struct PartReader {
-    receiver: mpsc::Receiver<DownloadedPart>,
-    parts: VecDeque<DownloadedPart>,
+    receiver: mpsc::Receiver<LogPiece>,
+    parts: VecDeque<LogPiece>,
 }
 
 impl PartReader {
@@ -63,17 +64,26 @@ impl PartReader {
 /// The sender of the parts reports why it has stopped.
 pub(crate) fn find_corrupted(
     manifest: &BackupManifest,
-    receiver: mpsc::Receiver<DownloadedPart>,
+    receiver: mpsc::Receiver<LogPiece>,
 ) -> Vec<CorruptedRecords> {
+    let range = manifest.start()..manifest.end_phy_offset;
+    let (mut corrupted, _) = verify_pieces(manifest.segment_size, range, receiver);
+    corrupted.retain(|records| !is_split_frame_header(manifest, records));
+    corrupted
+}
+
+/// Like [`find_corrupted`], but for a `range` of a log that begins at a record or a Raft frame.
+/// Returns the result of [`store::verify_log`], which includes
+/// [split frame headers](is_split_frame_header).
+pub(crate) fn verify_pieces(
+    segment_size: u64,
+    range: Range<u64>,
+    receiver: mpsc::Receiver<LogPiece>,
+) -> (Vec<CorruptedRecords>, u64) {
     let parts = VecDeque::new();
     let reader = RefCell::new(PartReader { receiver, parts });
     let read_at: ReadAt<'_> = &|position, buffer| reader.borrow_mut().read_at(position, buffer);
-
-    let range = manifest.start()..manifest.end_phy_offset;
-    let mut corrupted =
-        store::verify_log(read_at, manifest.segment_size, range).unwrap_or_default();
-    corrupted.retain(|records| !is_split_frame_header(manifest, records));
-    corrupted
+    store::verify_log(read_at, segment_size, range).unwrap_or_default()
 }
 
 /// Whether the corruption reported in `records` is harmless, because it covers only a Raft frame
@@ -82,7 +92,7 @@ pub(crate) fn find_corrupted(
 /// A restore rewrites frame headers. If one of the two parts was saved before a restore and the
 /// other part after it, the two halves of the header do not fit together, and the header fails its
 /// checksum. The next restore rewrites the header again, which repairs it.
-fn is_split_frame_header(manifest: &BackupManifest, records: &CorruptedRecords) -> bool {
+pub(crate) fn is_split_frame_header(manifest: &BackupManifest, records: &CorruptedRecords) -> bool {
     let start = records.range.start;
     let inside_header = start + 1..start + FRAME_HEADER as u64;
     let mut part_starts = manifest.log.iter().map(|part| part.start_phy_offset);
@@ -101,7 +111,7 @@ mod tests {
         let (sender, receiver) = mpsc::channel(4);
         for (start, text) in [(10, "abc"), (13, "de"), (15, "fgh"), (18, "ij")] {
             let bytes = Bytes::from(text);
-            assert!(sender.try_send(DownloadedPart { start, bytes }).is_ok());
+            assert!(sender.try_send(LogPiece { start, bytes }).is_ok());
         }
         drop(sender);
 

@@ -9,10 +9,10 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use store::CorruptedRecords;
 use tokio::sync::mpsc;
 
-use crate::create::{CONCURRENT_TRANSFERS, blocking};
 use crate::manifest::{BackupCommitLogPart, BackupManifest, USERS_FILE, is_file_name, object_name};
 use crate::plan::{self, add_rows};
-use crate::records::{self, DownloadedPart};
+use crate::records::{self, LogPiece};
+use crate::upload::{CONCURRENT_TRANSFERS, blocking};
 use crate::{BackupError, BackupRepository};
 
 /// The staging directory. A restore first writes everything into this directory, so that no broker
@@ -409,7 +409,7 @@ async fn verify_log(
             match (summary.count(result)?, &sender) {
                 // Ignore a failed send: `check_records` stops early once it has found enough.
                 (Some(bytes), Some(sender)) => {
-                    let _ = sender.send(DownloadedPart { start, bytes }).await;
+                    let _ = sender.send(LogPiece { start, bytes }).await;
                 }
                 // This part or an earlier part is damaged. Close the channel, so that the records
                 // after the damage are not checked.

@@ -3,15 +3,15 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::fs;
+use std::ops::Range;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::time::Duration;
 
 use backup::{
-    BackupError, BackupRepository, BackupSourceStore, RestorePoint, has_store, list, most_complete,
-    prune, restore, verify,
+    BackupError, BackupRepository, BackupSourceStore, RestorePoint, has_store, list, log_manifest,
+    most_complete, prune, restore, verify,
 };
 use futures::TryStreamExt as _;
 use object_store::memory::InMemory;
@@ -19,11 +19,10 @@ use object_store::path::Path;
 use object_store::{ObjectStore as _, ObjectStoreExt as _};
 use store::{
     Clock, FlushDiskType, MessageStore, PutMessage, RaftLogOpenState, ReadOnlyCommitLog,
-    StoreConfig, TagsCode,
+    StoreBackgroundTaskKind, StoreConfig, TagsCode,
 };
 
 const SEGMENT: u64 = 4096;
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 struct ManualClock(AtomicI64);
 
@@ -48,6 +47,7 @@ fn config(root: PathBuf) -> StoreConfig {
     config.segment_size = SEGMENT;
     config.flush = FlushDiskType::SyncFlush;
     config.disk_space_warning_level_ratio = 100;
+    config.spawns_background_threads = false;
     config
 }
 
@@ -109,10 +109,7 @@ impl BackupFixture {
             self.store.append(&[message]).unwrap();
             self.store.drive_blocking();
         }
-        assert!(
-            self.store
-                .wait_flushed(self.store.written_offset(), TIMEOUT)
-        );
+        self.store.step(StoreBackgroundTaskKind::Flush);
 
         let table = self.dir.path().join("store/config/consumerOffset.json");
         fs::write(table, queue.max_offset().to_string()).unwrap();
@@ -123,6 +120,7 @@ impl BackupFixture {
         self.clock.0.store(at, Ordering::Relaxed);
         let created = self.source.back_up(&self.objects, at).await.unwrap();
         assert_eq!(created.saved_phy_offsets.end, self.store.written_offset());
+        assert_eq!(created.corrupted_records, []);
         created.uploaded_bytes
     }
 
@@ -241,7 +239,7 @@ async fn files_that_retention_deletes_remain_in_older_backups() {
     rig.send(50);
     rig.back_up(100_000).await;
     let log = rig.dir.path().join("store/commitlog");
-    let delete = |files: std::ops::Range<u64>| {
+    let delete = |files: Range<u64>| {
         for file in files {
             fs::remove_file(log.join(format!("{:020}", file * SEGMENT))).unwrap();
         }
@@ -437,7 +435,6 @@ async fn empty_successor() -> BackupFixture {
     new
 }
 
-/// Lets the log grow, deletes all log files except the last one, and starts a new backup process.
 #[tokio::test]
 async fn a_record_that_was_corrupted_before_its_backup_is_reported() {
     let dledger = BackupFixture::dledger(tempfile::tempdir().unwrap(), 1);
@@ -463,7 +460,11 @@ async fn a_record_that_was_corrupted_before_its_backup_is_reported() {
         assert!(corrupted[0].range.contains(&(SEGMENT + 300)));
         assert!(corrupted[0].to_string().ends_with("queue 0 of the topic T"));
 
-        rig.back_up(100_000).await;
+        let created = rig.source.back_up(&rig.objects, 100_000).await.unwrap();
+        assert_eq!(
+            created.corrupted_records,
+            [(path.clone(), corrupted[0].clone())]
+        );
         let summary = verify(&rig.objects, None).await.unwrap();
         assert_eq!(summary.faults, [""; 0]);
         assert_eq!(summary.corrupted_records, corrupted);
@@ -494,6 +495,241 @@ async fn a_record_that_was_corrupted_before_its_backup_is_reported() {
     }
 }
 
+impl BackupFixture {
+    /// A fixture for each kind of log.
+    fn of_each_kind() -> [Self; 2] {
+        [Self::new(), Self::dledger(tempfile::tempdir().unwrap(), 1)]
+    }
+
+    /// Stores messages, and marks all entries as committed, as a dledger member does.
+    fn commit(&self, messages: i64) {
+        self.send(messages);
+        self.store.advance_confirm(self.store.written_offset());
+        self.store.drive_blocking();
+        self.store.step(StoreBackgroundTaskKind::SyncQueues);
+        let _ = fs::remove_file(self.dir.path().join("store/abort"));
+    }
+
+    /// Changes the content of the log file that contains `position`.
+    fn edit_log_file(&self, position: u64, edit: impl FnOnce(&mut [u8])) {
+        let log = ReadOnlyCommitLog::open(&self.dir.path().join("store"), None).unwrap();
+        let path = log
+            .dir()
+            .join(format!("{:020}", position / SEGMENT * SEGMENT));
+        let mut bytes = fs::read(&path).unwrap();
+        edit(&mut bytes);
+        fs::write(&path, bytes).unwrap();
+    }
+
+    fn flip_bit(&self, position: u64) {
+        self.edit_log_file(position, |bytes| bytes[(position % SEGMENT) as usize] ^= 1);
+    }
+
+    /// Corrupts the whole log file that contains `position`.
+    fn wipe_log_file(&self, position: u64) {
+        self.edit_log_file(position, |bytes| bytes.fill(0));
+    }
+
+    /// Makes a backup in a new process, and returns the ranges that it reports as corrupted. Checks
+    /// that `verify` finds the same, and that the backup continues the earlier ones.
+    async fn corrupted_in_backup(&self, at: i64) -> Vec<Range<u64>> {
+        let mut source = BackupSourceStore::new(self.dir.path().join("store"), None);
+        let objects = self.objects.clone();
+        let backup = tokio::spawn(async move { source.back_up(&objects, at).await });
+        let created = backup.await.unwrap().unwrap();
+        assert_eq!(created.saved_phy_offsets.end, self.store.written_offset());
+
+        let reported = Vec::from_iter(created.corrupted_records.into_iter().map(|entry| entry.1));
+        let summary = verify(&self.objects, None).await.unwrap();
+        assert_eq!(summary.faults, [""; 0]);
+        assert_eq!(summary.corrupted_records, reported);
+
+        let manifest = log_manifest(&self.objects, &RestorePoint::Newest).await;
+        assert_eq!(manifest.unwrap().continuous_since, 0);
+        reported.into_iter().map(|records| records.range).collect()
+    }
+
+    /// Replaces the corrupted record that starts at `position` with a filler.
+    fn give_up(&self, position: u64) {
+        let plan = self.store.plan_repair(position).unwrap().unwrap();
+        self.store.give_up(&plan).unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_corrupted_record_is_reported_by_each_backup_until_it_is_repaired() {
+    // The record is in a full part, in a part that is merged later, or the last one of the log.
+    for distance in [2 * SEGMENT, 500, 100] {
+        for later_messages in [0, 1, 30] {
+            for rig in BackupFixture::of_each_kind() {
+                rig.commit(24);
+                let position = rig.store.written_offset() - distance;
+                rig.flip_bit(position);
+                let corrupted = rig.corrupted_in_backup(1_000).await;
+                assert!(corrupted.len() == 1 && corrupted[0].contains(&position));
+
+                rig.commit(later_messages);
+                assert_eq!(rig.corrupted_in_backup(2_000).await, corrupted);
+
+                rig.flip_bit(position);
+                assert_eq!(rig.corrupted_in_backup(3_000).await, []);
+                rig.commit(3);
+                assert_eq!(rig.corrupted_in_backup(4_000).await, []);
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn corruption_never_replaces_an_intact_copy() {
+    for position in [2, 60, 300, 1_100] {
+        for rig in BackupFixture::of_each_kind() {
+            rig.commit(3);
+            assert_eq!(rig.corrupted_in_backup(1_000).await, []);
+
+            // The saved part is compared with the store, and later merged with new records.
+            rig.flip_bit(position);
+            for (at, messages) in [(2_000, 0), (3_000, 3), (4_000, 20)] {
+                rig.commit(messages);
+                assert_eq!(rig.corrupted_in_backup(at).await, []);
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_log_with_a_completely_corrupted_tail_continues_its_backups() {
+    for rig in BackupFixture::of_each_kind() {
+        rig.commit(25);
+        assert_eq!(rig.corrupted_in_backup(1_000).await, []);
+
+        rig.wipe_log_file(rig.store.written_offset() - 1);
+        assert_eq!(rig.corrupted_in_backup(2_000).await, []);
+    }
+}
+
+#[tokio::test]
+async fn a_completely_corrupted_tail_does_not_hide_another_log() {
+    // With 5 messages, the log has no bytes before the corrupted file.
+    for messages in [5, 25] {
+        for is_backup_corrupted in [false, true] {
+            let old = BackupFixture::new();
+            old.commit(messages);
+            let mut other = BackupFixture::new();
+            other.clock.0.store(2, Ordering::Relaxed);
+            other.commit(60);
+
+            let corrupted = if is_backup_corrupted { &old } else { &other };
+            corrupted.wipe_log_file(old.store.written_offset() - 1);
+            old.corrupted_in_backup(1_000).await;
+
+            let result = other.source.back_up(&old.objects, 2_000).await;
+            assert!(
+                matches!(result, Err(BackupError::OtherLog { .. })),
+                "{result:?}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_filler_replaces_a_corrupted_record_but_not_an_intact_one() {
+    let rig = BackupFixture::new();
+    rig.commit(3);
+    let record_bytes = rig.store.written_offset() / 3;
+    let intact = record_bytes..2 * record_bytes;
+    let lost = 4 * record_bytes..5 * record_bytes;
+    let log = ReadOnlyCommitLog::open(&rig.dir.path().join("store"), None).unwrap();
+    let original = log.read(SEGMENT, intact.clone()).unwrap();
+    assert_eq!(rig.corrupted_in_backup(1_000).await, []);
+
+    rig.commit(30);
+    rig.flip_bit(intact.start + 200);
+    rig.flip_bit(lost.start + 200);
+    assert_eq!(
+        rig.corrupted_in_backup(2_000).await,
+        std::slice::from_ref(&lost)
+    );
+
+    rig.give_up(intact.start);
+    rig.give_up(lost.start);
+    assert_ne!(log.read(SEGMENT, intact.clone()).unwrap(), original);
+    assert_eq!(rig.corrupted_in_backup(3_000).await, []);
+
+    let restored = rig.dir.path().join("restored");
+    restore(&rig.objects, &restored, None, None).await.unwrap();
+    let restored_log = ReadOnlyCommitLog::open(&restored, None).unwrap();
+    assert_eq!(restored_log.read(SEGMENT, intact).unwrap(), original);
+}
+
+#[tokio::test]
+async fn a_filler_at_the_end_of_the_saved_log_protects_the_earlier_backup_from_pruning() {
+    let mut rig = BackupFixture::new();
+    rig.commit(2);
+    let last_record = rig.store.written_offset();
+    rig.commit(1);
+    rig.back_up(100_000).await;
+
+    rig.flip_bit(last_record + 200);
+    rig.give_up(last_record);
+    rig.back_up(200_000).await;
+    let pruning = rig.source.prune(&rig.objects, 900_000, 900_000);
+    assert_eq!(pruning.await.unwrap().deleted_backup_count, 0);
+    assert_eq!(rig.restore(Some(100_000)).await.unwrap(), (0, 3, 3));
+}
+
+#[tokio::test]
+async fn corruption_is_reported_if_the_object_with_the_intact_copy_is_lost() {
+    let rig = BackupFixture::dledger(tempfile::tempdir().unwrap(), 1);
+    rig.commit(30);
+    assert_eq!(rig.corrupted_in_backup(1_000).await, []);
+
+    let part = rig.find(&format!("commitlog/{SEGMENT:020}")).await;
+    rig.memory.delete(&part).await.unwrap();
+    rig.flip_bit(SEGMENT + 300);
+
+    let corrupted = rig.corrupted_in_backup(2_000).await;
+    assert!(corrupted.len() == 1 && corrupted[0].contains(&(SEGMENT + 300)));
+}
+
+#[tokio::test]
+async fn a_log_that_ends_inside_a_record_is_verified_once_the_record_is_complete() {
+    let master = BackupFixture::new();
+    master.commit(25);
+    let end = master.store.written_offset();
+    let log = ReadOnlyCommitLog::open(&master.dir.path().join("store"), None).unwrap();
+
+    // A slave copies the log in pieces, which end inside headers, bodies and padding.
+    let mut slave = BackupFixture::new();
+    let mut position = 0;
+    let mut flipped_position = None;
+    while position < end {
+        let piece_end = (position + 79)
+            .min(end)
+            .min((position / SEGMENT + 1) * SEGMENT);
+        let bytes = log.read(SEGMENT, position..piece_end).unwrap().unwrap();
+        slave.store.append_raw(position, &bytes).unwrap();
+        slave.store.drive_blocking();
+        slave.store.step(StoreBackgroundTaskKind::Flush);
+        position = piece_end;
+
+        // Corrupt the body of the last record before that record is complete.
+        if flipped_position.is_none() && end - position < 200 {
+            slave.flip_bit(position - 1);
+            flipped_position = Some(position - 1);
+        }
+        if position < end {
+            slave.back_up(position.cast_signed()).await;
+        }
+    }
+
+    let corrupted = slave.corrupted_in_backup(100_000).await;
+    assert!(corrupted.len() == 1 && corrupted[0].contains(&flipped_position.unwrap()));
+    slave.flip_bit(flipped_position.unwrap());
+    assert_eq!(slave.corrupted_in_backup(200_000).await, []);
+}
+
+/// Lets the log grow, deletes all log files except the last one, and starts a new backup process.
 fn expire_log(rig: &mut BackupFixture) {
     rig.send(100);
     let root = rig.dir.path().join("store");
@@ -610,14 +846,6 @@ async fn truncated_slave_is_still_backed_up_and_does_not_hide_its_masters_longer
 
 #[tokio::test]
 async fn a_restored_dledger_group_continues_its_backups() {
-    /// Stores messages and marks all entries as committed, as a dledger member does.
-    fn send(rig: &BackupFixture, messages: i64) {
-        rig.send(messages);
-        rig.store.advance_confirm(rig.store.written_offset());
-        rig.store.drive_blocking();
-        rig.store.step(store::StoreBackgroundTaskKind::SyncQueues);
-        let _ = fs::remove_file(rig.dir.path().join("store/abort"));
-    }
     async fn restored(old: &BackupFixture, point: RestorePoint) -> BackupFixture {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().join("store");
@@ -628,18 +856,18 @@ async fn a_restored_dledger_group_continues_its_backups() {
             objects: old.objects.clone(),
             ..BackupFixture::dledger(dir, 2)
         };
-        send(&new, 0);
+        new.commit(0);
         new
     }
     let mut old = BackupFixture::dledger(tempfile::tempdir().unwrap(), 7);
-    send(&old, 25);
+    old.commit(25);
     old.back_up(100_000).await;
     let named = old
         .source
         .name_newest_backup(&old.objects, "half", "", None)
         .await;
     named.unwrap();
-    send(&old, 25);
+    old.commit(25);
     old.back_up(200_000).await;
 
     // This member has replicated only part of the log so far.
@@ -652,7 +880,7 @@ async fn a_restored_dledger_group_continues_its_backups() {
 
     let mut new = restored(&old, RestorePoint::Newest).await;
     let missing = old.find("commitlog/00000000000000000000").await;
-    send(&new, 5);
+    new.commit(5);
     // Simulate a member that made its first backup only after the restore.
     let other = BackupRepository::from_store(old.memory.clone(), "other", "memory");
     let mut source = BackupSourceStore::new(new.dir.path().join("store"), None);

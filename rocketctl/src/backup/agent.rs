@@ -35,7 +35,7 @@ use tokio::sync::Notify;
 use tower_service::Service as _;
 
 use super::drill::RestoreDrillScheduler;
-use super::{BackupCreateArgs, now_ms, pod, print_outcome, timestamp_ms_ago};
+use super::{BackupCreateArgs, describe_corruption, now_ms, pod, print_outcome, timestamp_ms_ago};
 use crate::output::time;
 
 /// How often old backups are deleted if `--keep` is given.
@@ -568,6 +568,9 @@ impl BackupAgent {
         // After a failed attempt, print a line even if nothing was uploaded, to show that backups
         // work again.
         print_outcome(&outcome, has_previous_attempt_failed);
+        if let Some(corruption) = describe_corruption(&outcome) {
+            eprintln!("{}  warning: {corruption}", time(now_ms()));
+        }
 
         // While the broker copies its log from another broker, the store can be behind the
         // repository. Nothing is saved then, so there is no new backup to name.

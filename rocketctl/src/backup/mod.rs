@@ -359,7 +359,22 @@ async fn create(args: &BackupCreateArgs) -> Result<()> {
         let cutoff_ms = timestamp_ms_ago(keep);
         source.prune(&repository, cutoff_ms, now_ms()).await?;
     }
+
+    if let Some(corruption) = describe_corruption(&outcome) {
+        bail!("{corruption}");
+    }
     Ok(())
+}
+
+/// Describes the corrupted records in a backup, if it has any.
+fn describe_corruption(outcome: &BackupCreateOutcome) -> Option<String> {
+    let (file, first_records) = outcome.corrupted_records.first()?;
+    Some(format!(
+        "the backup is complete, but contains {} of the log, which a later backup replaces once the broker has \
+         repaired its log; the first is in {}: {first_records}",
+        plural(outcome.corrupted_records.len(), "corrupted range"),
+        file.display()
+    ))
 }
 
 /// Fails if `name` belongs to the backup `other` and has not expired. If a new backup took the

@@ -53,8 +53,10 @@ impl fmt::Display for CorruptedRecords {
     }
 }
 
-/// Checks the records in `range` of a log against their checksums, and returns the first 100
-/// corrupted ranges.
+/// Checks the records in `range` of a log against their checksums. Returns the first 100 corrupted
+/// ranges, and the position at which a later call can continue once the log has grown. That is the
+/// end of the last intact item within `range`, or else the start of `range`. It never lies inside a
+/// Raft frame whose header is intact.
 ///
 /// `range` must start at a record or a Raft frame. It may end inside a record, as the log of a slave
 /// does, and that record is not checked. Each call of `read_at` starts at or after the start of the
@@ -67,10 +69,12 @@ pub fn verify_log(
     read_at: ReadAt<'_>,
     segment_size: u64,
     range: Range<u64>,
-) -> io::Result<Vec<CorruptedRecords>> {
+) -> io::Result<(Vec<CorruptedRecords>, u64)> {
     let mut verifier = LogVerifier::new(read_at, segment_size, range.end);
     let mut corrupted = Vec::new();
     let mut position = range.start;
+    let mut verified_end = range.start;
+    let mut frame_end = range.start;
 
     // The range of the current Raft frame, if the frame's checksum is wrong. Normally one of its
     // records turns out to be corrupted, and is reported instead. The frame itself is reported only
@@ -91,7 +95,13 @@ pub fn verify_log(
         }
 
         corrupted_frame = corrupted_frame.or(verifier.corrupted_frame(position)?);
+        let head = verifier.bytes(position..position + FRAME_HEADER as u64)?;
+        let frame = RaftFrameHeader::parse(head);
         if let Some(end) = verifier.item_end(position)? {
+            frame_end = frame.map_or(frame_end, |frame| frame.end());
+            if (frame_end..=range.end).contains(&end) {
+                verified_end = end;
+            }
             position = end;
             continue;
         }
@@ -111,7 +121,7 @@ pub fn verify_log(
             });
         }
     }
-    Ok(corrupted)
+    Ok((corrupted, verified_end))
 }
 
 /// Verifies the items of a log, or of a part of a log.
@@ -494,7 +504,7 @@ mod tests {
             assert!(last_position.replace(position) <= position);
             Ok(read_slice(log, 0, position, buffer))
         };
-        let corrupted = verify_log(read_at, SEGMENT_BYTES, 0..end).unwrap();
+        let (corrupted, _) = verify_log(read_at, SEGMENT_BYTES, 0..end).unwrap();
         corrupted.into_iter().map(|found| found.range).collect()
     }
 
