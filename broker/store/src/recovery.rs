@@ -38,10 +38,13 @@ use crate::error::StoreError;
 use crate::index::{IndexService, PendingIndexEntry};
 use crate::put::DispatchedMessage;
 use crate::recovery::checkpoint::{CrashRecoveryCheckpoint, StoreCheckpoint, is_same_boot};
+use crate::recovery::flush_mark::SavedCommitLogFlushState;
 
 /// Maximum number of units, or of index entries, that a long rebuild keeps in memory before it
 /// writes them.
 const REBUILD_BATCH: usize = 1 << 20;
+/// The most entries that a replay reserves at the start of a queue for records that it has skipped.
+const MAX_LEADING_FILLERS: u64 = 1_024;
 
 /// File name of the table of queues.
 pub(crate) const QUEUE_TABLE: &str = "queues";
@@ -70,14 +73,63 @@ pub(crate) struct StoreRecoveryResult {
     /// Whether the store now has a different log than before, or has lost records that were already
     /// on disk.
     pub(crate) was_log_replaced: bool,
+    /// Whether the log ends before its durable end, because its last records were corrupted or are
+    /// missing.
+    pub(crate) has_lost_synced_records: bool,
 }
 
 /// How the previous process stopped, as far as recovery needs to know.
 #[derive(Clone, Copy)]
 pub(crate) struct PreviousStop {
-    pub(crate) was_clean: bool,
-    /// A position up to which the log was certainly synced.
+    was_clean: bool,
+    /// A position up to which the log was certainly synced, and has not been truncated since.
     pub(crate) flushed_offset: u64,
+    /// A position up to which this broker had synced the log. See [`flush_mark`].
+    durable_end: u64,
+    /// Whether an earlier recovery has reported a loss that nobody has acknowledged.
+    has_lost_records: bool,
+}
+
+impl PreviousStop {
+    /// `flush_state` is the content of the file `flushed`. `has_saved_offsets` says whether the file
+    /// `offsets` is valid, which shows that Apache's broker has not used the store since.
+    pub(crate) fn new(
+        was_clean: bool,
+        flush_state: Option<SavedCommitLogFlushState>,
+        has_saved_offsets: bool,
+    ) -> Self {
+        let durable_end = flush_state.map_or(0, |state| state.flushed_offset);
+
+        // A failed write can also spoil the synced bytes of its page. And Apache's broker does not
+        // lower the durable end when it truncates the log.
+        let is_certain = flush_state.is_some_and(|state| {
+            !state.io_failed && (state.is_from_this_boot || has_saved_offsets)
+        });
+        Self {
+            was_clean,
+            flushed_offset: if is_certain { durable_end } else { 0 },
+            durable_end,
+            has_lost_records: flush_state.is_some_and(|state| state.has_lost_records),
+        }
+    }
+
+    /// Whether records that were synced lie after `scan_end`, the end of the valid part of the log.
+    fn has_synced_records_after(
+        self,
+        log: &CommitLogSegments,
+        scan_end: u64,
+    ) -> Result<bool, StoreError> {
+        if self.durable_end <= scan_end {
+            return Ok(false);
+        }
+
+        // A slave also syncs the first part of a record whose rest it has not received yet.
+        let is_incomplete_record = with_verifier(log, self.durable_end, |verifier| {
+            verifier.is_cut_off(scan_end)
+        })
+        .map_err(|e| StoreError::io("read", log.dir(), e))?;
+        Ok(!is_incomplete_record)
+    }
 }
 
 /// Returns a log position that the log has certainly reached, even if parts before that position
@@ -96,7 +148,9 @@ fn known_min_end(
     let min_end_by_files = min_end_by_files(log)?;
     if previous_stop.was_clean {
         let known_end = match saved_offsets {
-            Some(offsets) => offsets.dispatched_phy_offset,
+            Some(offsets) => offsets
+                .dispatched_phy_offset
+                .max(previous_stop.flushed_offset),
             None => end_of_own_records(log, min_end_by_files.saturating_sub(1))
                 .map_err(|e| StoreError::io("read", log.dir(), e))?,
         };
@@ -475,7 +529,7 @@ pub(crate) fn recover(
 
     // Replay the rest of the log. The replay finds the end of the log, and everything after that
     // end is removed.
-    let replay = recovery.replay_log(&plan)?;
+    let replay = recovery.replay_log(&plan, previous_stop)?;
     log.set_known_frames_end(log.known_frames_end().min(replay.confirm_offset));
     recovery.truncate_after(&replay, &inputs)?;
     recovery.finish(&inputs, &plan, &replay)
@@ -513,6 +567,7 @@ struct ReplayOutcome {
     /// Store timestamp of the last scanned record, even if it is uncommitted.
     last_store_timestamp: Option<i64>,
     last_dispatched_record: Option<LastRecord>,
+    has_lost_synced_records: bool,
 }
 
 /// The last record that is in the queues.
@@ -549,6 +604,7 @@ impl Recovery<'_> {
             was_recovery_checkpoint_valid: false,
             is_queue_timestamp_stale: false,
             was_log_replaced: false,
+            has_lost_synced_records: false,
         })
     }
 
@@ -720,7 +776,11 @@ impl Recovery<'_> {
     /// Scans the log from `plan.queue_start` to the end of the log. Each committed record is
     /// *dispatched*, that is, added to the queues and the index. Returns where the log ends, and
     /// what the scan found on the way.
-    fn replay_log(&self, plan: &ReplayPlan) -> Result<ReplayOutcome, StoreError> {
+    fn replay_log(
+        &self,
+        plan: &ReplayPlan,
+        previous_stop: PreviousStop,
+    ) -> Result<ReplayOutcome, StoreError> {
         let log_start = self.log.min_offset();
         let mut last_dispatched_record = None;
         let mut last_store_timestamp = None;
@@ -749,6 +809,16 @@ impl Recovery<'_> {
             },
         )?;
 
+        let has_lost_synced_records = previous_stop.has_synced_records_after(self.log, scan_end)?;
+        if has_lost_synced_records {
+            tracing::error!(
+                directory = %self.log.dir().display(),
+                from = scan_end,
+                to = previous_stop.durable_end,
+                "the end of the commit log is damaged or missing, although it was synced"
+            );
+        }
+
         // A Raft log ends with its last entry. The scan may have continued over padding after that
         // entry, so take the padding off.
         let end_phy_offset = match self.config.raft_log {
@@ -761,6 +831,7 @@ impl Recovery<'_> {
             record_count,
             last_store_timestamp,
             last_dispatched_record,
+            has_lost_synced_records: has_lost_synced_records || previous_stop.has_lost_records,
         })
     }
 
@@ -775,7 +846,7 @@ impl Recovery<'_> {
         // queue entries (*units*) that point to these records are obsolete.
         self.queues.set_obsolete_from(position);
         if record::enters_queue(record.sys_flag) {
-            dispatch_to_queues(self.queues, record, self.config)?;
+            dispatch_to_queues(self.log, self.queues, record, self.config)?;
             light_queues::dispatch(self.queues, record, self.config)?;
         }
 
@@ -921,6 +992,7 @@ impl Recovery<'_> {
             was_recovery_checkpoint_valid: valid_offsets.is_some(),
             is_queue_timestamp_stale: is_timestamp_stale,
             was_log_replaced: inputs.is_other_log,
+            has_lost_synced_records: replay.has_lost_synced_records,
         })
     }
 
@@ -1091,6 +1163,7 @@ fn dispatch_to_index(
 /// Adds a record to its consume queue, unless that queue is a light queue. If many units have
 /// accumulated in memory, also writes the queues to disk.
 fn dispatch_to_queues(
+    log: &CommitLogSegments,
     queues: &ConsumeQueueStore,
     record: &StoredRecord<'_>,
     config: &StoreConfig,
@@ -1098,6 +1171,18 @@ fn dispatch_to_queues(
     if let Some(message) = to_dispatched_message(queues, record, config)?
         && !message.queue.is_light_queue
     {
+        // The first records of the queue may be in corrupted ranges that the scan has skipped. Begin
+        // the queue with fillers, which the repair replaces.
+        if message.queue.max_offset() == 0 {
+            let max_skipped_count =
+                log.corrupted_ranges.skipped_bytes() / record::MIN_RECORD as u64;
+            let filler_count = max_skipped_count.min(MAX_LEADING_FILLERS) as i64;
+            let first_offset = (message.queue_offset - filler_count).max(0);
+            if first_offset < message.queue_offset {
+                queues.push(&message.queue, first_offset, CqUnit::FILLER)?;
+            }
+        }
+
         queues.push(&message.queue, message.queue_offset, queue_unit(&message))?;
         queues.reset_next_append_offset(&message.queue);
     }

@@ -499,6 +499,7 @@ pub struct MessageStore {
     recovery_scanned_record_count: u64,
     last_shutdown: LastShutdown,
     was_log_replaced: bool,
+    has_lost_synced_records: bool,
     /// See [`MessageStore::truncation_count`].
     truncation_count: AtomicU64,
     checkpoint: Mutex<CheckpointWriter>,
@@ -707,6 +708,7 @@ impl MessageStore {
             boot_timestamp,
             recovery_scanned_record_count: recovery_result.scanned_record_count,
             was_log_replaced: recovery_result.was_log_replaced,
+            has_lost_synced_records: recovery_result.has_lost_synced_records,
             last_shutdown,
             truncation_count: AtomicU64::new(0),
             checkpoint: Mutex::new(CheckpointWriter {
@@ -1392,6 +1394,8 @@ impl MessageStore {
 
         if self.written_offset() == self.appended_offset() {
             self.flush_state_file.record_sync(self.flushed_offset());
+            self.flush_state_file.sync_if_dirty();
+
             // The file `abort` marks an unclean stop. Once this file is removed, the next broker
             // that opens the store trusts all files in it. This also applies to Apache's Java
             // broker.

@@ -40,5 +40,5 @@ pub use ports::{free_port, free_ports};
 pub use test_broker::{
     TestBroker, TestBrokerBuilder, settled_log_end, small_config, spawn_broker, start_broker,
 };
-pub use volume::{SimulatedDisk, Volume};
+pub use volume::{Corruption, SimulatedDisk, Volume};
 pub use wait::{PollOutcome, TIMEOUT, eventually, eventually_blocking};

@@ -251,19 +251,20 @@ impl Volume {
             }
         }
 
-        // Ignore errors, because a store that lost power during its first start lacks some files.
-        let _ = fs::remove_file(self.root.join("flushed"));
         fs::create_dir_all(&self.root).unwrap();
         fs::write(self.root.join("abort"), b"1").unwrap();
-        let path = self.root.join("offsets");
-        let mut bytes = fs::read(&path).unwrap_or_default();
-        let boot = store::boot_id();
 
-        if let Some(at) = bytes.windows(boot.len()).position(|window| window == boot) {
-            bytes[at] ^= 1;
-            let (content, crc) = bytes.split_last_chunk_mut().unwrap();
-            *crc = crc32fast::hash(content).to_be_bytes();
-            fs::write(path, bytes).unwrap();
+        // A store that lost power during its first start lacks these files.
+        let boot = store::boot_id();
+        for name in ["offsets", "flushed"] {
+            let path = self.root.join(name);
+            let mut bytes = fs::read(&path).unwrap_or_default();
+            if let Some(at) = bytes.windows(boot.len()).position(|window| window == boot) {
+                bytes[at] ^= 1;
+                let (content, crc) = bytes.split_last_chunk_mut().unwrap();
+                *crc = crc32fast::hash(content).to_be_bytes();
+                fs::write(path, bytes).unwrap();
+            }
         }
     }
 
@@ -275,14 +276,46 @@ impl Volume {
         self.disk = Arc::default();
     }
 
+    /// Changes bytes of the log without the knowledge of its broker. Does nothing if the log has no
+    /// file for them.
+    pub fn corrupt_log(&self, corruption: Corruption) {
+        let (Corruption::FlipBit(position) | Corruption::ZeroSector(position)) = corruption;
+        for (base, entry) in self.log_files() {
+            let Some(offset) = position.checked_sub(base) else {
+                continue;
+            };
+            let content = fs::read(entry.path()).unwrap();
+            let Some(byte) = content.get(offset as usize) else {
+                continue;
+            };
+
+            let modified = entry.metadata().unwrap().modified().unwrap();
+            let file = OpenOptions::new().write(true).open(entry.path()).unwrap();
+            let result = match corruption {
+                Corruption::FlipBit(_) => file.write_all_at(&[byte ^ (1 << (offset % 8))], offset),
+                Corruption::ZeroSector(_) => {
+                    let sector_start = offset - offset % Corruption::SECTOR_BYTES;
+                    file.write_all_at(&[0; Corruption::SECTOR_BYTES as usize], sector_start)
+                }
+            };
+            result.unwrap();
+            file.set_modified(modified).unwrap();
+        }
+    }
+
+    /// Lists the files of the log, each with the position at which it begins.
+    fn log_files(&self) -> impl Iterator<Item = (u64, DirEntry)> {
+        let list = |path: PathBuf| fs::read_dir(path).into_iter().flatten().flatten();
+        let logs = list(self.root.clone()).filter(|entry| is_log_directory(&entry.path()));
+        let entries = logs.flat_map(move |log| list(log.path()));
+        entries.filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry)))
+    }
+
     /// Backdates the log files that begin before `position`, so that they are older than
     /// `fileReservedTime`.
     pub fn age_log_before(&self, position: u64) {
-        let list = |path: PathBuf| fs::read_dir(path).into_iter().flatten().flatten();
-        let logs = list(self.root.clone()).filter(|entry| is_log_directory(&entry.path()));
-        for entry in logs.flat_map(|log| list(log.path())) {
-            let base = entry.file_name().to_string_lossy().parse::<u64>();
-            if base.is_ok_and(|base| base < position) {
+        for (base, entry) in self.log_files() {
+            if base < position {
                 let file = File::options().write(true).open(entry.path()).unwrap();
                 file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
             }
@@ -308,6 +341,18 @@ impl Volume {
             }
         }
     }
+}
+
+/// A change that a disk makes to the bytes at a position of the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Corruption {
+    FlipBit(u64),
+    /// The whole sector that contains the position reads as zeros.
+    ZeroSector(u64),
+}
+
+impl Corruption {
+    pub const SECTOR_BYTES: u64 = 512;
 }
 
 fn is_log_directory(path: &Path) -> bool {

@@ -144,6 +144,13 @@ impl CorruptedRanges {
         self.has_pending_gaps.load(Ordering::Acquire) && self.are_reads_held()
     }
 
+    /// The total length of the ranges that a scan has skipped.
+    pub(crate) fn skipped_bytes(&self) -> u64 {
+        let entries = self.entries_by_start.lock();
+        let skipped = entries.iter().filter(|(_, entry)| entry.has_left_gaps);
+        skipped.map(|(start, entry)| entry.end - start).sum()
+    }
+
     /// Records that a scan has skipped the ranges that begin within `starts`.
     pub(crate) fn mark_skipped(&self, starts: Range<u64>) {
         self.change(|entries| {

@@ -19,7 +19,7 @@
 //! log. The file `compacted` cannot be rebuilt, because it contains the index and term of the last
 //! entry that retention deleted.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -29,7 +29,7 @@ use runtime::sync::Mutex;
 use crate::commit_log::record::{self, PeekResult, i32_at, i64_at};
 use crate::commit_log::segment::{CommitLogSegments, file_name};
 use crate::error::{PutError, StoreError};
-use crate::fs::disk::{Disk, RealDisk, create_empty, open_or_create, write_all_at};
+use crate::fs::disk::{Disk, RealDisk, create_empty, open_or_create, open_read_only, write_all_at};
 use crate::fs::slot_file::DoubleBufferedFile;
 
 /// Size of a frame's header in bytes.
@@ -208,6 +208,8 @@ struct FrameIndexState {
     last_entry: RaftEntryId,
     segments: VecDeque<SegmentFrameTable>,
     recent_headers: VecDeque<RaftFrameHeader>,
+    /// The base offsets of the segments whose sidecar files were written since their last sync.
+    unsynced_sidecars: BTreeSet<u64>,
 }
 
 /// The table of the frames in one segment.
@@ -361,7 +363,7 @@ impl RaftFramePositionIndex {
             first_entry_phy_offset: log.min_offset(),
             last_entry: last_compacted,
             segments: list_segment_tables(&log, end)?,
-            recent_headers: VecDeque::new(),
+            ..FrameIndexState::default()
         };
         if let Some(first_segment) = inner.segments.front()
             && first_segment.first_entry.index != last_compacted.index + 1
@@ -740,8 +742,6 @@ impl RaftFramePositionIndex {
     /// Saves the frame offsets that were added to the segments' tables since the last save. Each
     /// offset is appended to the sidecar file of its segment as four bytes. Afterwards, old tables
     /// are dropped from memory.
-    ///
-    /// The sidecar files are not synced, because they can be rebuilt from the log.
     pub(crate) fn save(&self) -> Result<(), StoreError> {
         let _file_guard = self.compaction_point_file.lock();
 
@@ -758,6 +758,7 @@ impl RaftFramePositionIndex {
             write().map_err(|e| StoreError::io("write", &path, e))?;
 
             let mut inner = self.inner.lock();
+            inner.unsynced_sidecars.insert(unsaved.segment_base_offset);
             if let Some(segment) = inner
                 .segments
                 .iter_mut()
@@ -768,6 +769,24 @@ impl RaftFramePositionIndex {
         }
 
         self.unload_saved_tables();
+        Ok(())
+    }
+
+    /// Saves and syncs the sidecar files. They can be rebuilt by following the headers in the log,
+    /// but not past a corrupted header.
+    pub(crate) fn sync(&self) -> Result<(), StoreError> {
+        self.save()?;
+
+        let disk = &*self.commit_log.disk;
+        let bases = std::mem::take(&mut self.inner.lock().unsynced_sidecars);
+        for base in bases {
+            let path = self.sidecar_path(base);
+            match open_read_only(disk, &path).and_then(|file| disk.sync_data(&file)) {
+                // Retention or a truncation has removed the file.
+                Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+                result => result.map_err(|e| StoreError::io("sync", path, e))?,
+            }
+        }
         Ok(())
     }
 
@@ -1002,8 +1021,8 @@ fn load_table(
     Ok((offsets, saved_count))
 }
 
-/// Reads the frame offsets in the sidecar file of a segment. Returns an empty list if the file
-/// cannot be read, or if its offsets do not increase from zero.
+/// Reads the frame offsets in the sidecar file of a segment. Returns them as far as they increase
+/// from zero, or an empty list if the file cannot be read.
 fn read_sidecar(log: &CommitLogSegments, base: u64) -> Vec<u32> {
     let path = log.dir().join(sidecar_name(base));
     let bytes = log.disk.read(&path).unwrap_or_else(|error| {
@@ -1015,11 +1034,13 @@ fn read_sidecar(log: &CommitLogSegments, base: u64) -> Vec<u32> {
 
     let (fields, _) = bytes.as_chunks();
     let mut offsets: Vec<u32> = fields.iter().copied().map(u32::from_be_bytes).collect();
-    let is_increasing =
-        offsets.first().is_none_or(|o| *o == 0) && offsets.windows(2).all(|w| w[0] < w[1]);
-    if !is_increasing {
-        offsets.clear();
+    if offsets.first() != Some(&0) {
+        return Vec::new();
     }
+
+    // A power cut can leave zeros after the synced offsets.
+    let increasing_pairs = offsets.windows(2).take_while(|pair| pair[0] < pair[1]);
+    offsets.truncate(1 + increasing_pairs.count());
     offsets
 }
 

@@ -278,7 +278,7 @@ impl<'a> LogVerifier<'a> {
     }
 
     /// Whether the item at `position` seems to extend beyond the end of the log.
-    fn is_cut_off(&mut self, position: u64) -> io::Result<bool> {
+    pub(crate) fn is_cut_off(&mut self, position: u64) -> io::Result<bool> {
         if self.end - position > MAX_ITEM_BYTES {
             return Ok(false);
         }

@@ -230,6 +230,18 @@ impl ConsumeQueueStore {
                 {
                     break;
                 }
+
+                // There is no checkpoint shortly after a topic was deleted. A synced record cannot
+                // be torn, so keep its unit in that case too.
+                let synced_end = self.log.known_min_end().max(self.log.known_frames_end());
+                let is_record_corrupted = || {
+                    with_verifier(&self.log, position + MAX_ITEM_BYTES, |verifier| {
+                        verifier.span_around(position).map(|span| !span.is_intact)
+                    })
+                };
+                if is_in_log && unit.end() <= synced_end && is_record_corrupted()? {
+                    break;
+                }
             }
             end -= 1;
         }

@@ -1,6 +1,10 @@
-//! The file `flushed`, which stores the position up to which the log was synced. The next broker
-//! process uses this file, unless the machine has rebooted in between.
+//! The file `flushed`, which stores the position up to which the log was synced.
 //!
+//! That position is the *durable end* of the log. Invalid bytes before it cannot be a torn write,
+//! so recovery treats them as corruption. The file is synced about once a second, and before the log
+//! is truncated. After a power cut, the durable end may therefore be too low, but never too high.
+//!
+//! Until the machine reboots, the position also says which data may be only in the page cache.
 //! If writing a page to disk fails, Linux marks the page as clean. The page can still be read, and
 //! a later fdatasync succeeds without writing it, so a power cut loses the page. Therefore, after a
 //! process has died, a sync alone does not make its unsynced data durable. The next process first
@@ -9,13 +13,10 @@
 //! The consume queues and the key index do not have to be written again. After a failure, their
 //! pages are removed from the page cache, and missing content is rebuilt from the log.
 //!
-//! After a reboot, the page cache is empty and everything is read from disk, so the file `flushed`
-//! no longer applies.
+//! After a reboot, the page cache is empty and everything is read from disk, so nothing has to be
+//! written again.
 //!
-//! | magic 8 | boot id 16 | position 8 | a sync failed 1 | CRC 4 |
-//!
-//! The file is never synced, because it is only valid together with the page cache that it
-//! describes.
+//! | magic 8 | boot id 16 | position 8 | a sync failed 1 | records were lost 1 | CRC 4 |
 //!
 //! [`CommitLogSegments::rewrite`]: crate::commit_log::segment::CommitLogSegments::rewrite
 
@@ -23,6 +24,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use runtime::sync::Mutex;
 
@@ -30,12 +32,11 @@ use crate::error::StoreError;
 use crate::fs::disk::{Disk, open_or_create, open_read_only, write_all_at};
 use crate::recovery::checkpoint::boot_id;
 
-const MAGIC: &[u8; 8] = b"RCflsh01";
-const LEN: usize = 8 + 16 + 8 + 1 + 4;
+const MAGIC: &[u8; 8] = b"RCflsh02";
+const LEN: usize = 8 + 16 + 8 + 1 + 1 + 4;
 const FILE: &str = "flushed";
 
-/// The content of the file `flushed`, as saved by the most recent broker process since the machine
-/// booted.
+/// The content of the file `flushed`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SavedCommitLogFlushState {
     /// The log was synced up to this position.
@@ -43,6 +44,11 @@ pub(crate) struct SavedCommitLogFlushState {
     /// Whether the store has failed, for example in a write or a sync. If so, data that was not
     /// synced can be lost when it is evicted from the page cache.
     pub(crate) io_failed: bool,
+    /// Whether a recovery has found that the log ends before its durable end, and the broker has not
+    /// dealt with that loss yet.
+    pub(crate) has_lost_records: bool,
+    /// Whether the content was saved since the machine's last boot.
+    pub(crate) is_from_this_boot: bool,
 }
 
 impl SavedCommitLogFlushState {
@@ -52,6 +58,7 @@ impl SavedCommitLogFlushState {
         out[8..24].copy_from_slice(&boot);
         out[24..32].copy_from_slice(&self.flushed_offset.to_be_bytes());
         out[32] = u8::from(self.io_failed);
+        out[33] = u8::from(self.has_lost_records);
         let crc = crc32fast::hash(&out[..LEN - 4]);
         out[LEN - 4..].copy_from_slice(&crc.to_be_bytes());
         out
@@ -64,7 +71,8 @@ impl SavedCommitLogFlushState {
         match fs::read(&path) {
             Ok(bytes) => Ok(bytes
                 .first_chunk()
-                .and_then(|bytes| Self::decode(bytes, boot_id()))),
+                .and_then(|bytes| Self::decode(bytes, boot_id()))
+                .filter(|state| state.is_from_this_boot)),
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(e) => Err(StoreError::io("read", path, e)),
         }
@@ -72,15 +80,14 @@ impl SavedCommitLogFlushState {
 
     fn decode(bytes: &[u8; LEN], boot: [u8; 16]) -> Option<Self> {
         let (content, crc) = bytes.split_at(LEN - 4);
-        // On a system without boot ids, the boot id consists of zeros and always matches. So on
-        // such a system, this file stays valid after a reboot. (For the file `offsets`, in
-        // contrast, a boot id of zeros never matches.)
-        let is_valid = content.starts_with(MAGIC)
-            && content[8..24] == boot
-            && crc32fast::hash(content).to_be_bytes() == crc;
+        let is_valid = content.starts_with(MAGIC) && crc32fast::hash(content).to_be_bytes() == crc;
         is_valid.then_some(Self {
             flushed_offset: crate::commit_log::record::i64_at(content, 24)? as u64,
             io_failed: content[32] != 0,
+            has_lost_records: content[33] != 0,
+            // On a system without boot ids, the boot id consists of zeros and always matches. (For
+            // the file `offsets`, in contrast, a boot id of zeros never matches.)
+            is_from_this_boot: content[8..24] == boot,
         })
     }
 }
@@ -92,11 +99,13 @@ pub(crate) struct CommitLogFlushStateFile {
     file: File,
     os_boot_id: [u8; 16],
     saved: Mutex<SavedCommitLogFlushState>,
+    /// Whether the file was written since its last sync began.
+    is_dirty: AtomicBool,
 }
 
 impl CommitLogFlushStateFile {
-    /// Opens the file in the store's directory, and returns its content if that is valid for this
-    /// boot. Call [`CommitLogFlushStateFile::begin`] before writing to the log.
+    /// Opens the file in the store's directory, and returns its content if that is valid.
+    /// Call [`CommitLogFlushStateFile::begin`] before writing to the log.
     pub(crate) fn open(
         disk: Arc<dyn Disk>,
         root: &Path,
@@ -110,15 +119,19 @@ impl CommitLogFlushStateFile {
         let boot = boot_id();
         let saved_state = SavedCommitLogFlushState::decode(&bytes, boot);
 
+        let initial_state = SavedCommitLogFlushState {
+            flushed_offset: saved_state.map_or(0, |state| state.flushed_offset),
+            io_failed: saved_state.is_some_and(|state| state.io_failed && state.is_from_this_boot),
+            has_lost_records: saved_state.is_some_and(|state| state.has_lost_records),
+            is_from_this_boot: true,
+        };
         let state_file = Self {
             disk,
             path,
             file,
             os_boot_id: boot,
-            saved: Mutex::new(saved_state.unwrap_or(SavedCommitLogFlushState {
-                flushed_offset: 0,
-                io_failed: false,
-            })),
+            saved: Mutex::new(initial_state),
+            is_dirty: AtomicBool::new(false),
         };
         Ok((state_file, saved_state))
     }
@@ -127,37 +140,74 @@ impl CommitLogFlushStateFile {
         let mut state = self.saved.lock();
         change(&mut state);
         self.write(*state)
-            .map_err(|e| StoreError::io("write", &self.path, e))
+            .map_err(|e| StoreError::io("write", &self.path, e))?;
+        self.is_dirty.store(true, Ordering::Release);
+        Ok(())
+    }
+
+    /// Syncs the file. A failed sync is harmless, because each change writes the whole content
+    /// again. It is therefore reported like a failed write, which can be repeated.
+    fn sync(&self) -> Result<(), StoreError> {
+        self.disk
+            .sync_data(&self.file)
+            .map_err(|e| StoreError::io("sync", &self.path, e))
+    }
+
+    /// Syncs the file if it has changed, so that the durable end survives a power cut.
+    pub(crate) fn sync_if_dirty(&self) {
+        if self.is_dirty.swap(false, Ordering::AcqRel)
+            && let Err(error) = self.sync()
+        {
+            tracing::warn!(%error, "could not save how far the log is synced");
+        }
     }
 
     fn write(&self, state: SavedCommitLogFlushState) -> io::Result<()> {
         write_all_at(&*self.disk, &self.file, &state.encode(self.os_boot_id), 0)
     }
 
-    /// Records, at the start of a process, that the log is on disk up to `flushed_offset`. If the
-    /// previous process recorded an I/O failure, that flag stays set until a sync succeeds.
-    pub(crate) fn begin(&self, flushed_offset: u64) -> Result<(), StoreError> {
-        self.change(|state| state.flushed_offset = flushed_offset)
+    /// Records durably, at the start of a process, that the log is on disk up to `flushed_offset`,
+    /// and whether it has lost synced records. If the previous process recorded an I/O failure, that
+    /// flag stays set until a sync of the log succeeds.
+    pub(crate) fn begin(
+        &self,
+        flushed_offset: u64,
+        has_lost_records: bool,
+    ) -> Result<(), StoreError> {
+        self.change(|state| {
+            state.flushed_offset = flushed_offset;
+            state.has_lost_records = has_lost_records;
+        })?;
+        self.sync()
+    }
+
+    /// Records that the empty log starts at `position`. Call [`Self::record_truncation`] first.
+    pub(crate) fn record_start(&self, position: u64) -> Result<(), StoreError> {
+        self.change(|state| state.flushed_offset = position)
+    }
+
+    /// Records that the broker has dealt with the loss of synced records.
+    pub(crate) fn clear_loss(&self) -> Result<(), StoreError> {
+        self.change(|state| state.has_lost_records = false)
     }
 
     /// Records a successful sync of the log. If the file `flushed` cannot be updated because the
     /// disk is full, the file keeps an older position, which is safe.
     pub(crate) fn record_sync(&self, flushed_offset: u64) {
         let result = self.change(|state| {
-            *state = SavedCommitLogFlushState {
-                flushed_offset,
-                io_failed: false,
-            }
+            state.flushed_offset = flushed_offset;
+            state.io_failed = false;
         });
         if let Err(error) = result {
             tracing::warn!(%error, "could not save how far the log is synced");
         }
     }
 
-    /// Records that the log is truncated at `position`, so that the log no longer counts as synced
-    /// beyond that position.
+    /// Records durably that the log will be truncated at `position`, so that the log no longer
+    /// counts as synced beyond that position.
     pub(crate) fn record_truncation(&self, position: u64) -> Result<(), StoreError> {
-        self.change(|state| state.flushed_offset = state.flushed_offset.min(position))
+        self.change(|state| state.flushed_offset = state.flushed_offset.min(position))?;
+        self.sync()
     }
 
     /// Records that a write or a sync failed.
@@ -200,21 +250,23 @@ mod tests {
     use crate::RealDisk;
 
     #[test]
-    fn flush_state_is_ignored_after_a_reboot_or_if_damaged() {
+    fn flush_state_shows_a_reboot_and_is_ignored_if_damaged() {
         let dir = tempfile::tempdir().unwrap();
         let (mark, none) = CommitLogFlushStateFile::open(Arc::new(RealDisk), dir.path()).unwrap();
         assert_eq!(none, None);
-        mark.begin(5).unwrap();
+        mark.begin(5, true).unwrap();
         mark.record_sync(9);
         mark.record_failure();
         let noted = SavedCommitLogFlushState {
             flushed_offset: 9,
             io_failed: true,
+            has_lost_records: true,
+            is_from_this_boot: true,
         };
         let (mark, read) = CommitLogFlushStateFile::open(Arc::new(RealDisk), dir.path()).unwrap();
         assert_eq!(read, Some(noted));
 
-        mark.begin(7).unwrap();
+        mark.begin(7, false).unwrap();
         mark.record_truncation(8).unwrap();
         assert!(
             CommitLogFlushStateFile::open(Arc::new(RealDisk), dir.path())
@@ -237,7 +289,13 @@ mod tests {
             SavedCommitLogFlushState::decode(&bytes, [7; 16]),
             Some(noted)
         );
-        assert_eq!(SavedCommitLogFlushState::decode(&bytes, [8; 16]), None);
+        assert_eq!(
+            SavedCommitLogFlushState::decode(&bytes, [8; 16]),
+            Some(SavedCommitLogFlushState {
+                is_from_this_boot: false,
+                ..noted
+            })
+        );
 
         for at in 0..LEN {
             let mut bad = bytes;

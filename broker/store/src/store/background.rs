@@ -144,20 +144,11 @@ impl MessageStore {
     }
 
     /// Runs one round of the dispatch thread. The round saves the queues, the recovery offsets, the
-    /// table of the light queues, and the positions of Raft entries.
+    /// table of the light queues, the positions of Raft entries, and the durable end of the log.
     pub(super) fn dispatch_round(&self) {
-        let frames_result = self
-            .raft_frame_index
-            .as_ref()
-            .map_or(Ok(()), RaftFramePositionIndex::save);
-        // Do not log the error if it is a lack of disk space or file descriptors. Such a shortage
-        // is reported elsewhere, and the saved positions of Raft entries are only a cache.
-        if let Err(error) = frames_result
-            && !error.is_disk_full()
-            && !error.is_descriptor_shortage()
-        {
-            tracing::warn!(%error, "could not save the positions of the Raft entries");
-        }
+        self.flush_state_file.sync_if_dirty();
+
+        self.save_frame_index(RaftFramePositionIndex::save);
 
         // After a device error, write all files again even if nothing has changed. Otherwise a
         // round that writes nothing would succeed, and the store would conclude that the disk works
@@ -176,6 +167,17 @@ impl MessageStore {
                 .is_background_write_failing
                 .store(false, Ordering::Release),
             Err(error) => self.background_failed(error),
+        }
+    }
+
+    /// Calls `save` if this is a Raft log. An error is only logged, because the saved positions of
+    /// Raft entries are a cache. A lack of disk space or file descriptors is reported elsewhere.
+    fn save_frame_index(&self, save: fn(&RaftFramePositionIndex) -> Result<(), StoreError>) {
+        if let Some(Err(error)) = self.raft_frame_index.as_ref().map(save)
+            && !error.is_disk_full()
+            && !error.is_descriptor_shortage()
+        {
+            tracing::warn!(%error, "could not save the positions of the Raft entries");
         }
     }
 
@@ -296,6 +298,7 @@ impl MessageStore {
         if let Some(index) = &self.index {
             index.sync()?;
         }
+        self.save_frame_index(RaftFramePositionIndex::sync);
 
         checkpoint_writer.since_last_sync = Stopwatch::start();
         checkpoint_writer.dispatch_synced_phy_offset = dispatched_end;

@@ -48,6 +48,12 @@ impl MessageStore {
         ranges.report()
     }
 
+    /// Whether recovery has skipped records that still await repair, so that these records are
+    /// missing from their queues.
+    pub fn has_undispatched_corruption(&self) -> bool {
+        self.log.corrupted_ranges.has_pending_gaps()
+    }
+
     /// Counts the reads that have failed because their records await repair.
     pub fn repair_wait_count(&self) -> u64 {
         self.log.corrupted_ranges.wait_count()
@@ -56,8 +62,11 @@ impl MessageStore {
     /// Sleeps briefly before a read that awaits a repair is repeated. Returns false if the store is
     /// shutting down, so that the repair will not happen.
     pub fn pause_for_repair(&self) -> bool {
-        runtime::thread::sleep(REPAIR_POLL_INTERVAL);
-        !self.monitored_disk.is_closing()
+        let is_running = !self.monitored_disk.is_closing();
+        if is_running {
+            runtime::thread::sleep(REPAIR_POLL_INTERVAL);
+        }
+        is_running
     }
 
     /// Waits until each recently found corrupted range is repaired or given up, but no longer than

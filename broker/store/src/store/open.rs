@@ -75,6 +75,26 @@ impl MessageStore {
         self.was_log_replaced
     }
 
+    /// Whether the store found, when it was opened, that its log ends before records that had been
+    /// synced. Unlike after a power cut, even a store with SYNC_FLUSH may then lack acknowledged
+    /// messages.
+    ///
+    /// Each later start reports the loss again, as [`LastShutdown::PowerLost`] too, until
+    /// [`Self::acknowledge_lost_records`] is called.
+    pub fn has_lost_synced_records(&self) -> bool {
+        self.has_lost_synced_records
+    }
+
+    /// Tells the store that the loss in [`Self::has_lost_synced_records`] is durably recorded
+    /// wherever it matters. May block.
+    pub fn acknowledge_lost_records(&self) {
+        if self.has_lost_synced_records
+            && let Err(error) = self.flush_state_file.clear_loss()
+        {
+            tracing::warn!(%error, "the next start will report the lost records again");
+        }
+    }
+
     /// Returns the lost-tail mark, which is set if the log may have lost records that consumers
     /// have already read. The mark is the position at which the log ended when the store noticed
     /// the possible loss.
@@ -113,8 +133,9 @@ impl RecoveredStoreComponents {
         // `flush_state` is what that process recorded about its syncs, and is `None` after a
         // reboot. If one of its writes or syncs failed (`io_failed`), the page cache may show data
         // that is not on disk.
-        let (flush_state_file, flush_state) =
+        let (flush_state_file, saved_flush_state) =
             CommitLogFlushStateFile::open(Arc::clone(disk), root)?;
+        let flush_state = saved_flush_state.filter(|state| state.is_from_this_boot);
         let io_failed = flush_state.is_some_and(|state| state.io_failed);
         let was_clean = !file_exists(&**disk, abort_file(config))? && !io_failed;
         if io_failed {
@@ -152,13 +173,8 @@ impl RecoveredStoreComponents {
         }
 
         // Find the end of the log, and make queues and index match it.
-        let previous_stop = PreviousStop {
-            was_clean,
-            flushed_offset: match flush_state {
-                Some(state) if !io_failed => state.flushed_offset,
-                _ => 0,
-            },
-        };
+        let previous_stop =
+            PreviousStop::new(was_clean, saved_flush_state, recovery_checkpoint.is_some());
         let recovery_result = recovery::recover(
             &log,
             &queues,
@@ -172,11 +188,12 @@ impl RecoveredStoreComponents {
 
         // If recovery found a different or shorter log than before, the log may lack records that
         // consumers have read. Treat that like a power cut.
-        let last_shutdown = if recovery_result.was_log_replaced {
-            LastShutdown::PowerLost
-        } else {
-            previous_run.last_shutdown()
-        };
+        let last_shutdown =
+            if recovery_result.was_log_replaced || recovery_result.has_lost_synced_records {
+                LastShutdown::PowerLost
+            } else {
+                previous_run.last_shutdown()
+            };
 
         // If the log may have lost its tail, now or earlier, store its current end in `lost_tail`.
         if last_shutdown == LastShutdown::PowerLost || lost_tail.get().is_some() {
@@ -198,8 +215,8 @@ impl RecoveredStoreComponents {
         // Find out how far the log is on disk. After an I/O failure, the log beyond that point is
         // written again and synced right away.
         let mut flushed_offset = certainly_flushed_offset(was_clean, flush_state, end, config)
-            .max(log.min_offset().min(end));
-        flush_state_file.begin(flushed_offset)?;
+            .max(log.min_offset().max(previous_stop.flushed_offset).min(end));
+        flush_state_file.begin(flushed_offset, recovery_result.has_lost_synced_records)?;
         if io_failed {
             log.rewrite_and_sync(flushed_offset, end)?;
             flushed_offset = end;

@@ -494,20 +494,24 @@ impl MessageStore {
     /// Returns true if the log's files were truncated, and false if all removed bytes were still
     /// only in memory.
     fn truncate_unconfirmed(&self, position: u64) -> Result<bool, StoreError> {
-        // Stop all syncing, writing and appending.
+        // Stop all syncing, and lower the durable end. That takes a sync, which must not happen
+        // under the other locks.
         let _flushing = self.flush_lock.lock();
+        if position < self.flushed_offset() {
+            self.flush_state_file.record_truncation(position)?;
+        }
+
+        // Stop all writing and appending.
         let _writer = self.writer.lock();
         let mut state = self.append_state.lock();
         if let Some(reason) = self.poisoned() {
             return Err(NotWritableReason::Poisoned(reason).into());
         }
 
-        // If bytes are removed from the files, lower the three marks that describe the files: how
-        // far they are synced, how far the previous process wrote them, and how far they are
-        // preallocated.
+        // If bytes are removed from the files, lower the marks that say how far the previous
+        // process wrote them, and how far they are preallocated.
         let affects_files = position < self.written_offset();
         if affects_files {
-            self.flush_state_file.record_truncation(position)?;
             self.previous_run_end_phy_offset
                 .fetch_min(position, Ordering::AcqRel);
             self.preallocated_offset

@@ -6,12 +6,13 @@
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::ops::Range;
+use std::sync::Arc;
 
 use crate::commit_log::frame::{FRAME_HEADER, begins_frame};
 use crate::commit_log::quarantine;
 use crate::commit_log::record::{self, HeaderCheck, MIN_RECORD, StoredRecord};
 use crate::commit_log::verify::{LogVerifier, MAX_ITEM_BYTES, ReadAt, read_slice};
-use crate::consume_queue::CqUnit;
+use crate::consume_queue::{ConsumeQueue, CqUnit};
 use crate::error::{NotWritableReason, StoreError};
 use crate::store::MessageStore;
 use crate::store::encoder::{CommitLogRecordFields, EncodedRecord};
@@ -164,7 +165,7 @@ impl MessageStore {
         // crashes between the two steps, a later read follows these units and finds the corrupted
         // range again.
         for item in &items {
-            self.restore_unit(bytes_of(item))?;
+            self.restore_unit(plan, bytes_of(item))?;
         }
         self.overwrite(plan, pieces)?;
 
@@ -273,9 +274,9 @@ impl MessageStore {
         })
     }
 
-    /// Restores the queue entry of a repaired record, if recovery had to put a filler in that
-    /// entry's place.
-    fn restore_unit(&self, bytes: &[u8]) -> Result<(), StoreError> {
+    /// Restores the queue entry of a repaired record, if recovery had to skip that record. The
+    /// entry is then a filler, or is missing at the end of its queue.
+    fn restore_unit(&self, plan: &RepairPlan, bytes: &[u8]) -> Result<(), StoreError> {
         let Some(record) = StoredRecord::parse(bytes, false) else {
             return Ok(());
         };
@@ -287,13 +288,50 @@ impl MessageStore {
         }
 
         let stored = self.queues.unit(&queue, record.queue_offset)?;
+        let unit = CqUnit::of(&record, &self.config.delay_levels_ms);
         if stored.is_some_and(CqUnit::is_filler) {
-            let unit = CqUnit::of(&record, &self.config.delay_levels_ms);
             self.queues
                 .replace_units(&queue, &[(record.queue_offset, unit)], || true)
                 .map_err(|e| StoreError::io("write a queue in", &self.config.root, e))?;
+        } else if record.queue_offset >= queue.max_offset() {
+            self.append_skipped_unit(plan, &queue, record.queue_offset, unit)?;
         }
         Ok(())
+    }
+
+    /// Adds the entry of a repaired record to the end of its queue, if the record continues that
+    /// queue. It does not if its topic was deleted since, or if a new message has taken its offset.
+    fn append_skipped_unit(
+        &self,
+        plan: &RepairPlan,
+        queue: &Arc<ConsumeQueue>,
+        offset: i64,
+        unit: CqUnit,
+    ) -> Result<(), StoreError> {
+        let end_offset = queue.max_offset();
+        if end_offset <= queue.min_offset() || unit.phy_offset as u64 >= self.confirm_offset() {
+            return Ok(());
+        }
+        let last_unit = self.queues.unit(queue, end_offset - 1)?;
+        if !last_unit.is_some_and(|last| !last.is_filler() && last.phy_offset < unit.phy_offset) {
+            return Ok(());
+        }
+
+        let writer = self.writer.lock();
+        let append_state = self.append_state.lock();
+        let is_current = self.log.truncation_count() == plan.truncation_count;
+        if is_current && queue.end_offset() == end_offset {
+            self.queues.push(queue, offset, unit)?;
+            self.queues.reset_next_append_offset(queue);
+        }
+        drop((append_state, writer));
+
+        // Other threads may have left their writes to the holder of the writer lock.
+        self.drive();
+
+        // No later recovery replays the record, so its entry must be on disk before the repair.
+        let force_sync = true;
+        self.save_offsets(force_sync)
     }
 
     /// Replaces the listed range of `plan` by the parts of it that are still corrupted.

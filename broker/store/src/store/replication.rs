@@ -45,6 +45,10 @@ impl MessageStore {
         // The new checkpoint depends on whether all entries have reached their files.
         let are_entries_written = self.write_queues_and_index()?;
 
+        // Record that the log will be written again from `position` on, so that a restart does not
+        // assume that the new records there are synced.
+        self.flush_state_file.record_truncation(position)?;
+
         // Phase 2: truncate the queues and the index. This is the point of no return. They come
         // before the log, because a crash in between then leaves only records that the queues and
         // the index lack, which recovery repairs.
@@ -86,9 +90,6 @@ impl MessageStore {
             index.truncate_to(position)?;
         }
 
-        // Record that the log will be written again from `position` on, so that a restart does not
-        // assume that the new records there are synced.
-        self.flush_state_file.record_truncation(position)?;
         writer.last_record_phy_offset = last_record_position;
 
         // Phase 3: truncate the log, and save the checkpoint. If truncating the log fails, the
@@ -310,6 +311,8 @@ impl MessageStore {
             )));
         }
 
+        self.flush_state_file.record_truncation(position)?;
+
         // Increment `truncation_count`, by which readers detect that their log positions may be
         // stale.
         self.truncation_count.fetch_add(1, Ordering::AcqRel);
@@ -345,7 +348,7 @@ impl MessageStore {
 
         // Nothing remains to be flushed, neither from this process nor from the broker's previous
         // run.
-        self.flush_state_file.begin(position)?;
+        self.flush_state_file.record_start(position)?;
         self.previous_run_end_phy_offset.store(0, Ordering::Release);
 
         self.log.clear(position)?;

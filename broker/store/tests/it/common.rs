@@ -89,6 +89,9 @@ pub(crate) fn host() -> SocketAddr {
 #[derive(Clone, Copy, Default)]
 pub(crate) struct TestMessage<'a> {
     pub(crate) body: &'a [u8],
+    /// The value of the property `TAGS`.
+    pub(crate) tag: &'a str,
+    /// The hash that is stored in the queue.
     pub(crate) tags: i64,
     pub(crate) key: &'a str,
     pub(crate) sys_flag: i32,
@@ -107,8 +110,13 @@ pub(crate) fn append(
         .map(|m| {
             let queue = m.lite_queue.map(|name| ("INNER_MULTI_DISPATCH", name));
             let key = (!m.key.is_empty()).then_some(("KEYS", m.key));
+            let tag = (!m.tag.is_empty()).then_some(("TAGS", m.tag));
             let property = |(name, value)| format!("{name}\u{1}{value}\u{2}");
-            queue.into_iter().chain(key).map(property).collect()
+            [queue, key, tag]
+                .into_iter()
+                .flatten()
+                .map(property)
+                .collect()
         })
         .collect();
 

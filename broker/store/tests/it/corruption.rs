@@ -135,7 +135,7 @@ fn flip_bit(path: &Path, position: u64) {
     overwrite(path, position, &[byte ^ (1 << (position % 8))]);
 }
 
-fn copy_for(plan: &RepairPlan, other: &MessageStore) -> LogCopy {
+pub(crate) fn copy_for(plan: &RepairPlan, other: &MessageStore) -> LogCopy {
     let read = |range: &Range<u64>| {
         let mut bytes = Vec::new();
         let len = (range.end - range.start) as usize;
@@ -149,7 +149,7 @@ fn copy_for(plan: &RepairPlan, other: &MessageStore) -> LogCopy {
     }
 }
 
-fn next_plan(store: &MessageStore) -> Option<RepairPlan> {
+pub(crate) fn next_plan(store: &MessageStore) -> Option<RepairPlan> {
     let ranges = store.corruption_report().awaiting_repair;
     store.plan_repair(ranges.first()?.range.start).unwrap()
 }
@@ -161,7 +161,7 @@ fn repair(store: &MessageStore, other: &MessageStore) -> RepairOutcome {
 }
 
 /// Scrubs the whole log, and returns the ranges that await repair afterwards.
-fn scrub(store: &MessageStore) -> Vec<Range<u64>> {
+pub(crate) fn scrub(store: &MessageStore) -> Vec<Range<u64>> {
     let mut remaining = store.begin_scrub();
     while !remaining.is_empty() {
         store.scrub(&mut remaining, 5_000).unwrap();
@@ -614,4 +614,23 @@ fn a_body_that_imitates_a_record_is_not_taken_for_corruption() {
         assert_eq!(store.verify(start..end, cursor).unwrap(), end);
     }
     assert_eq!(store.corruption_report(), Default::default());
+}
+
+#[test]
+fn a_loss_of_synced_records_is_reported_at_each_start_until_it_is_acknowledged() {
+    for is_raft in [false, true] {
+        let member = Member::new(is_raft, 1_000);
+        member.corrupt(member.records.last().unwrap().start + 60);
+        fs::remove_file(member.directory.path().join("offsets")).unwrap();
+        fs::remove_dir_all(member.directory.path().join("consumequeue")).unwrap();
+
+        for (is_reported, is_acknowledged) in [(true, false), (true, true), (false, false)] {
+            let store = member.start();
+            assert_eq!(store.has_lost_synced_records(), is_reported);
+            if is_acknowledged {
+                store.acknowledge_lost_records();
+            }
+            store.shutdown();
+        }
+    }
 }

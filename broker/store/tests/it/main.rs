@@ -7,6 +7,7 @@ mod common;
 mod corruption;
 mod damage;
 mod faults;
+mod file_faults;
 mod filter_budget;
 mod fixtures;
 mod frames;

@@ -156,14 +156,15 @@ fn config(root: &Path) -> StoreConfig {
 
 /// Changes the store's files so that they look as if the machine had been restarted.
 pub(crate) fn another_boot(root: &Path) {
-    let _ = fs::remove_file(root.join("flushed"));
     fs::write(root.join("abort"), b"1").unwrap();
-    let offsets = root.join("offsets");
-    let mut bytes = fs::read(&offsets).unwrap();
-    if !bytes.is_empty() {
-        bytes[48] ^= 1;
-        update_crc(&mut bytes);
-        fs::write(&offsets, bytes).unwrap();
+    for (name, boot_id_position) in [("offsets", 48), ("flushed", 8)] {
+        let path = root.join(name);
+        let mut bytes = fs::read(&path).unwrap_or_default();
+        if !bytes.is_empty() {
+            bytes[boot_id_position] = !store::boot_id()[0];
+            update_crc(&mut bytes);
+            fs::write(&path, bytes).unwrap();
+        }
     }
 }
 
