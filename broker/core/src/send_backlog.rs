@@ -137,6 +137,11 @@ impl DispatchBacklog {
     pub fn is_counted(self) -> bool {
         self.size.is_counted()
     }
+
+    /// Whether a part of the backlog's limit stays free if `entry_count` entries are added.
+    pub fn leaves_room_after(self, entry_count: usize) -> bool {
+        !self.is_counted() || self.size.bytes + entry_count <= user_share(self.size.limit, 0)
+    }
 }
 
 /// The entries that each user has in the [`DispatchBacklog`].

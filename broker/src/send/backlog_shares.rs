@@ -10,7 +10,7 @@ use broker_core::send_backlog::{
     BacklogShares, BacklogSize, DispatchBacklog, MAX_UNCOMMITTED_BYTES, PACING_BYTES, SendRun,
 };
 use config::broker::{BrokerConfig, BrokerRole};
-use store::AppendResult;
+use store::{AppendResult, PutMessage};
 use tokio::time::Instant;
 
 use crate::authorization::Principal;
@@ -172,6 +172,17 @@ impl<'a> BackloggedSend<'a> {
         self.has_room_in(&backlogs.in_flight, self.in_flight)
             && self.has_room_for_records()
             && backlogs.undispatched.has_room(self.user, self.undispatched)
+    }
+
+    /// Whether a very large batch leaves room for other users' queue and index entries.
+    /// [`Self::has_room`] does not consider the size of the request.
+    #[cold]
+    pub(super) fn has_room_for_batch(&self, messages: &[PutMessage<'_>]) -> bool {
+        // Each message has an entry in its queue, one for its unique key, and one for each key.
+        let entry_counts = messages
+            .iter()
+            .map(|message| 2 + message.keys.split_terminator(' ').count());
+        self.undispatched.leaves_room_after(entry_counts.sum())
     }
 
     /// Whether the user is within its share of the records that are not replicated yet.

@@ -1055,6 +1055,13 @@ impl<'a> MessageAppender<'a> {
         };
 
         let (first_slice, rest) = messages.split_at(messages.len().min(BATCH_SLICE_MESSAGES));
+        if !rest.is_empty()
+            && let Some(send) = BackloggedSend::of(self.broker, self.config, sender)
+            && !send.has_room_for_batch(messages)
+        {
+            return Err(busy());
+        }
+
         let mut batch = append_slice(first_slice)?;
 
         for slice in rest.chunks(BATCH_SLICE_MESSAGES) {

@@ -329,8 +329,9 @@ impl DiskEpisode<'_> {
             DiskOperation::DropPageCache => !is_error(self.fault),
             // With `SYNC_FLUSH`, the store reserves space by writing zeros.
             DiskOperation::Fallocate => self.setup.flush == Flush::Async,
-            // A member that has truncated its log has listed the files of all queues.
-            DiskOperation::ReadDir if self.setup.mode.elects_master() => {
+            // A member may have listed the files of all queues already, for example because it has
+            // truncated its log. The single master always has a cold queue.
+            DiskOperation::ReadDir if self.setup.mode != Mode::Unreplicated => {
                 let queue_id = self.unused_queue_id;
                 self.history
                     .cluster

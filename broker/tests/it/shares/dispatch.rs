@@ -7,11 +7,12 @@ use store::MAX_UNDISPATCHED;
 
 use super::*;
 
-const BATCH_MESSAGES: usize = 4_096;
+/// The sizes of the batches, in messages. The first is close to the default `maxMessageSize`.
+const BATCH_SIZES: [usize; 2] = [61_440, 4_096];
 /// The most keys that a message may have while the index has a backlog.
 const KEY_COUNT: usize = 16;
 
-fn batch_with_keys() -> RemotingCommand {
+fn batch_with_keys(message_count: usize) -> RemotingCommand {
     let keys = Vec::from_iter((0..KEY_COUNT).map(|key| format!("{key:x}"))).join(" ");
     let properties = format!("KEYS\u{1}{keys}\u{2}");
     let message = BatchMessage {
@@ -21,7 +22,7 @@ fn batch_with_keys() -> RemotingCommand {
     };
 
     let mut body = Vec::new();
-    for _ in 0..BATCH_MESSAGES {
+    for _ in 0..message_count {
         push_batch_message(&mut body, &message).unwrap();
     }
     let mut request = send_request("T", 0, 1, "", &body).with_ext("m", "true");
@@ -36,7 +37,8 @@ async fn one_user_cannot_use_up_the_entries_that_wait_for_the_index() {
         mapped_file_size_commit_log: 128 << 20,
         mapped_file_size_consume_queue: 6_000_000,
         max_index_num: 4_000_000,
-        tail_ring_bytes: 8 << 20,
+        max_message_size: 4 << 20,
+        tail_ring_bytes: 32 << 20,
         ..secured(small_config(directory.path()))
     });
     let disk = Arc::new(SimulatedDisk::default());
@@ -51,10 +53,12 @@ async fn one_user_cannot_use_up_the_entries_that_wait_for_the_index() {
 
     // The log's file is open already, but the index cannot open its first file.
     disk.faults.begin(DiskOperation::Open, DiskFault::Hang);
-    let batch = batch_with_keys();
-    for _ in 0..=MAX_UNDISPATCHED / (BATCH_MESSAGES * KEY_COUNT) {
-        if !noisy.call(batch.clone()).await.is_success() {
-            break;
+    for message_count in BATCH_SIZES {
+        let batch = batch_with_keys(message_count);
+        for _ in 0..=MAX_UNDISPATCHED / (message_count * KEY_COUNT) {
+            if !noisy.call(batch.clone()).await.is_success() {
+                break;
+            }
         }
     }
     assert!(store.undispatched_entries() > MAX_UNDISPATCHED / 2);
