@@ -57,7 +57,7 @@ use crate::processor::{self, RequestDispatcher};
 use crate::replication::dledger;
 use crate::replication::dledger::service::{DLedgerHandle, DLedgerStartupState};
 use crate::replication::ha::{self, HaService, metadata_sync};
-use crate::replication::repair::{LogRepair, scrub};
+use crate::replication::repair::{LogRepair, hold_reads, scrub};
 use crate::retention::compaction::CompactionService;
 use crate::transaction::transaction_check;
 use crate::{forward, pull};
@@ -289,6 +289,15 @@ impl Broker {
 
         // Open the store, and build the broker around it.
         let store = open_store(store_config, Arc::clone(&clock), disk).await?;
+
+        // From now on, reads of corrupted records wait for a repair. A broker that starts as master
+        // reads its state records before the repair runs, and would wait forever. For such a broker,
+        // `start_repair` below calls `hold_reads`.
+        let has_new_range = Arc::default();
+        if !ha::starts_as_master(&settings.raw_config) {
+            hold_reads(&store, &has_new_range);
+        }
+
         let addresses = (listen_address, ha_listener.port());
         let (broker, registrar_inputs) =
             match Self::assemble(settings, (tls, acl), clock, &store, addresses, &health) {
@@ -306,13 +315,7 @@ impl Broker {
         warn_of_lost_topics(state);
         persist_metadata(state).await;
 
-        // `hold_reads` makes reads of corrupted records wait for a repair. Do not call it yet on a
-        // master, which reads its state records before the repair runs, and would wait forever. On
-        // a master, `start_repair` below calls `hold_reads`.
-        let repair = LogRepair::new(state);
-        if !state.node.is_master() {
-            repair.hold_reads();
-        }
+        let repair = LogRepair::new(state, has_new_range);
 
         // Start the services, and accept clients only after that.
         broker
@@ -320,8 +323,18 @@ impl Broker {
             .map_err(BrokerStartError::Thread)?;
         broker.spawn(role_change::follow(Arc::clone(state), broker.stop.clone()));
         if let Some(startup) = dledger_startup {
+            if let Some(index) = startup.saved_commit_index() {
+                repair.repair_entry_headers_from(index).await;
+            }
             broker.start_dledger(startup)?;
         }
+
+        // Each mode has now recorded a possible loss of messages in its own files.
+        let store = Arc::clone(&state.store);
+        if store.has_lost_synced_records() {
+            let _ = runtime::task::spawn_blocking(move || store.acknowledge_lost_records()).await;
+        }
+
         broker.start_repair(repair);
         broker.add_missing_users(users_to_migrate);
         broker.spawn(crate::placement::run(
@@ -419,7 +432,7 @@ impl Broker {
     /// Starts the task that repairs corrupted parts of the log, and the scrubber that looks for
     /// them.
     fn start_repair(&self, repair: LogRepair) {
-        repair.hold_reads();
+        hold_reads(&self.state.store, &repair.has_new_range);
 
         let context = Arc::clone(&self.context);
         let stop = self.stop.clone();
@@ -1188,7 +1201,7 @@ fn load_state_log(
         // values for the other state, such as the offsets, so apply its records now. The records
         // cannot change the tables yet, because the log gets access to the tables only in
         // `include_metadata` below.
-        apply_state_records(log, on_damage)?;
+        apply_state_records(state, on_damage)?;
 
         // *Detach* the state from the log: the state is then no longer derived from the existing
         // records. So the second `apply_state_records` below will not replace the tables.
@@ -1208,7 +1221,7 @@ fn load_state_log(
         user_cipher: user_cipher(settings),
         alternate_user_cipher: alternate_credentials.and_then(AclUserRecordCipher::new),
     });
-    apply_state_records(log, on_damage)?;
+    apply_state_records(state, on_damage)?;
 
     if !log.is_attached() {
         // While the state is *detached*, it cannot be rebuilt from the state log, so save the
@@ -1253,10 +1266,13 @@ fn files_overrule_state_log(settings: &BrokerSettings) -> Result<bool, BrokerSta
 /// Applies the new records of the state log. If `on_damage` is `UseFiles`, a damaged record is
 /// reported with a log message instead of an error.
 fn apply_state_records(
-    log: &StateLog,
+    state: &BrokerState,
     on_damage: OnDamagedStateLog,
 ) -> Result<(), StateLogRecordError> {
-    match log.catch_up() {
+    match state.state_log.catch_up() {
+        // The state log tries again until the record is repaired or given up. The broker does not
+        // become master before that.
+        Err(StateLogRecordError::Unreadable) if state.store.repair_wait_count() > 0 => Ok(()),
         Err(error @ StateLogRecordError::Damaged) if on_damage == OnDamagedStateLog::UseFiles => {
             tracing::error!(%error, "topics, groups and offsets are read from their files");
             Ok(())

@@ -84,11 +84,18 @@ fn group_name(broker: &BrokerState) -> String {
     format!("{}/{}", config.broker_cluster_name, config.broker_name)
 }
 
+/// Makes the store's readers wait for repairs instead of skipping corrupted records. They wait
+/// forever unless a [`LogRepair`] with the same `has_new_range` runs.
+pub(crate) fn hold_reads(store: &MessageStore, has_new_range: &Arc<Notify>) {
+    let has_new_range = Arc::clone(has_new_range);
+    store.on_corruption(Box::new(move || has_new_range.notify_one()));
+}
+
 /// Repairs the ranges that the store lists as corrupted.
 pub(crate) struct LogRepair {
     broker: Arc<BrokerState>,
     client: RemotingClient,
-    has_new_range: Arc<Notify>,
+    pub(crate) has_new_range: Arc<Notify>,
 }
 
 /// The other members of the group.
@@ -101,21 +108,12 @@ struct OtherMembers {
 }
 
 impl LogRepair {
-    pub(crate) fn new(broker: &Arc<BrokerState>) -> Self {
+    pub(crate) fn new(broker: &Arc<BrokerState>, has_new_range: Arc<Notify>) -> Self {
         Self {
             broker: Arc::clone(broker),
             client: broker.other_masters_client.clone(),
-            has_new_range: Arc::default(),
+            has_new_range,
         }
-    }
-
-    /// Makes the store's readers wait for repairs instead of skipping corrupted records. They wait
-    /// forever unless [`Self::run`] is called.
-    pub(crate) fn hold_reads(&self) {
-        let has_new_range = Arc::clone(&self.has_new_range);
-        self.broker
-            .store
-            .on_corruption(Box::new(move || has_new_range.notify_one()));
     }
 
     /// Repairs each corrupted range, or gives the range up as lost. Never returns.
@@ -128,21 +126,69 @@ impl LogRepair {
             }
 
             let members = self.other_members(dledger).await;
-            let mut has_progressed = false;
-            for corrupted in ranges {
-                let position = corrupted.range.start;
-                match self.resolve(&corrupted, &members).await {
-                    Ok(is_resolved) => has_progressed |= is_resolved,
-                    Err(error) => {
-                        let error = store::error_chain(&error);
-                        tracing::warn!(position, error, "cannot repair the commit log now");
-                    }
-                }
+            self.resolve_all(&ranges, &members).await;
+        }
+    }
+
+    /// Returns once the headers of the Raft entries from `first_index` on are intact, or cannot be
+    /// repaired. A dledger member needs these headers to start. It has no Raft connections yet, so
+    /// it finds the other members through the name servers and `dLegerPeers`.
+    pub(crate) async fn repair_entry_headers_from(&self, first_index: u64) {
+        let are_headers_intact = move |store: &MessageStore| {
+            (first_index..=store.last_entry().index).all(|index| store.frame(index).is_ok())
+        };
+
+        let peer_addresses = self.guess_peer_addresses();
+        if peer_addresses.is_empty() || self.on_store(are_headers_intact).await {
+            return;
+        }
+
+        tracing::error!(
+            "this member cannot start until another member provides an intact copy of a corrupted part of its log: \
+             start the other members, or empty this member's store directory"
+        );
+        while !self.on_store(are_headers_intact).await {
+            let ranges = self.broker.store.corruption_report().awaiting_repair;
+            if ranges.is_empty() {
+                return;
             }
 
-            if !has_progressed {
-                let _ = tokio::time::timeout(RETRY_INTERVAL, self.has_new_range.notified()).await;
+            let mut members = self.discover_other_members().await;
+            members.is_complete = false;
+            members.addresses.extend(peer_addresses.iter().cloned());
+            self.resolve_all(&ranges, &members).await;
+        }
+    }
+
+    /// Guesses the main addresses of the members in `dLegerPeers`, which usually have the same main
+    /// port as this broker. The name servers list no member while the group has no leader.
+    fn guess_peer_addresses(&self) -> Vec<String> {
+        let Some(group) = &self.broker.node.settings.dledger else {
+            return Vec::new();
+        };
+
+        let port = self.broker.node.listen_address().port();
+        let peers = group.peers.iter().filter(|(id, _)| **id != group.self_id);
+        let hosts = peers.filter_map(|(_, address)| Some(address.rsplit_once(':')?.0));
+        hosts.map(|host| format!("{host}:{port}")).collect()
+    }
+
+    /// Tries to resolve each of the ranges. If none could be resolved, pauses before it returns.
+    async fn resolve_all(&self, ranges: &[CorruptedRange], members: &OtherMembers) {
+        let mut has_progressed = false;
+        for corrupted in ranges {
+            let position = corrupted.range.start;
+            match self.resolve(corrupted, members).await {
+                Ok(is_resolved) => has_progressed |= is_resolved,
+                Err(error) => {
+                    let error = store::error_chain(&error);
+                    tracing::warn!(position, error, "cannot repair the commit log now");
+                }
             }
+        }
+
+        if !has_progressed {
+            let _ = tokio::time::timeout(RETRY_INTERVAL, self.has_new_range.notified()).await;
         }
     }
 
@@ -272,7 +318,7 @@ impl LogRepair {
         }
 
         let Some(election) = broker.controller_mode_state.get() else {
-            return self.other_members_with_fixed_roles().await;
+            return self.discover_other_members().await;
         };
         let own_address = broker.node.address();
         let replica = election.replica();
@@ -288,10 +334,10 @@ impl LogRepair {
         }
     }
 
-    /// Finds the other members of a group with fixed roles, which has no membership list. The name
+    /// Finds the other members without a membership list, as in a group with fixed roles. The name
     /// servers supply the running members, and the settings give a lower bound for the number of
     /// members.
-    async fn other_members_with_fixed_roles(&self) -> OtherMembers {
+    async fn discover_other_members(&self) -> OtherMembers {
         let broker = &self.broker;
         let config = broker.node.config();
 

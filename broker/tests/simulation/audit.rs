@@ -236,9 +236,11 @@ pub(crate) async fn audit(clients: &Clients, groups: &[Vec<String>]) -> Result<(
         let mut replicas = try_join_all(reads).await?;
         let last = replicas.pop().unwrap();
         for other in replicas {
+            let mut queues = other.queues.iter().zip(&last.queues);
+            let difference = queues.find(|(first, second)| first != second);
             ensure!(
-                other.queues == last.queues,
-                "members have different messages"
+                difference.is_none(),
+                "members of group {group} have different messages: {difference:?}"
             );
             ensure!(
                 other.offset == last.offset,

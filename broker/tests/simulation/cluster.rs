@@ -305,7 +305,11 @@ impl Cluster {
                 return server.shutdown().await;
             }
             let settings = topology.broker_settings(id, ip, &root);
-            let broker = match Broker::start_on_disk(settings, clock, disk).await {
+            let start = signal.run_until_cancelled(Broker::start_on_disk(settings, clock, disk));
+            let Some(result) = start.await else {
+                return;
+            };
+            let broker = match result {
                 Err(error) if is_full => return tracing::warn!(%error, "cannot start"),
                 broker => started.get_or_init(|| broker.unwrap()),
             };
@@ -384,6 +388,15 @@ impl Cluster {
                 .unwrap();
         });
         fs::remove_dir_all(volume.root.with_added_extension("backups")).unwrap();
+    }
+
+    /// Whether a running broker has had to wait for an intact copy of a part of its log.
+    pub(crate) fn has_awaited_repair(&self, id: ServerId) -> bool {
+        let broker = self.running(id).and_then(|server| server.broker.get());
+        broker.is_some_and(|broker| {
+            broker.state.store.repair_wait_count() > 0
+                || broker.state.store.has_undispatched_corruption()
+        })
     }
 
     /// Where the log of a broker ended when it last ran.

@@ -5,10 +5,13 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
+use fastrand::Rng;
+use harness::Corruption;
 use harness::simulation::{run_seeds, selected_seeds};
 use store::CorruptionReport;
 
 use crate::faults::Fault;
+use crate::generator::EpisodeGenerator;
 use crate::history::History;
 use crate::lost_tail::{NAME, SYNC_MS, await_master, master_address, read, send};
 use crate::topology::{Mode, ServerId, Topology};
@@ -25,6 +28,9 @@ const REPLICATED_MODES: [Mode; 6] = [
 const VICTIM: &str = "message 7";
 /// A time in ms within which the scrubber of a new process has verified a small log.
 const SCRUB_MS: u64 = 70_000;
+/// The time within which a member repairs the ranges that it has found, if all members are up.
+const REPAIR_LIMIT_MS: u64 = 2_000;
+const EPISODES: usize = 3;
 
 /// Starts a group, stores some messages, and restarts all members, so that they read these messages
 /// from their files. Returns the bodies of the messages.
@@ -198,5 +204,99 @@ fn a_single_broker_loses_only_the_corrupted_message_and_reports_it() {
             line.starts_with("rocketmq_store_lost_ranges_total") && line.ends_with(" 1")
         };
         assert!(metrics.lines().any(is_loss), "{metrics}");
+    });
+}
+
+/// Draws changes to records that every member of the master's group has synced.
+fn draw_corruptions(history: &mut History, master: ServerId, rng: &mut Rng) -> Vec<Corruption> {
+    let members = history.cluster.topology.members(master.group().unwrap());
+    let ends = members.iter().map(|id| history.cluster.log_end(*id));
+    let end = ends.min().unwrap() - Corruption::SECTOR_BYTES;
+    history.idle(SYNC_MS);
+
+    let mut start = 0;
+    let mut file_bytes = 0;
+    for id in members {
+        let store = history
+            .cluster
+            .with_broker(id, |broker| Arc::clone(&broker.state.store));
+        start = start.max(store.min_phy_offset());
+        file_bytes = store.segment_size();
+    }
+
+    // A dledger member does not start if the first header of a file is corrupted.
+    let is_dledger = history.cluster.topology.mode == Mode::DLedger;
+    let mut corruptions = Vec::new();
+    while start < end && corruptions.len() < rng.usize(1..=8) {
+        let position = rng.u64(start..end);
+        if is_dledger && position % file_bytes < Corruption::SECTOR_BYTES {
+            continue;
+        }
+        let kind = rng
+            .choice([Corruption::FlipBit, Corruption::ZeroSector])
+            .unwrap();
+        corruptions.push(kind(position));
+    }
+    corruptions
+}
+
+/// Verifies the whole log of a member at once, and checks that it repairs what it finds in time.
+fn scrub_and_await_repair(history: &mut History, member: ServerId) {
+    let scrubbing = history.cluster.with_broker(member, |broker| {
+        let store = Arc::clone(&broker.state.store);
+        runtime::task::spawn_blocking(move || {
+            let mut remaining = store.begin_scrub();
+            while !remaining.is_empty() {
+                store.scrub(&mut remaining, store.segment_size()).unwrap();
+            }
+        })
+    });
+    history.cluster.block_on(scrubbing).unwrap();
+
+    history.idle(REPAIR_LIMIT_MS);
+    let report = report(history, member);
+    assert_eq!(report.awaiting_repair, [], "{member:?}");
+    assert_eq!(report.latest_loss, None, "{member:?}");
+}
+
+/// Corrupts the log of one member before each episode, so that the corruption is found during
+/// elections, restarts, retention, restores and the filling of empty volumes.
+#[test]
+fn every_history_with_a_corrupted_log_keeps_its_promises() {
+    run_seeds(seeds(), |seed| {
+        let mut rng = Rng::with_seed(seed);
+        let topology = Topology::draw_with_mode(mode_of(seed), seed, &mut rng);
+        let history = &mut History::start(topology, rng.u64(..));
+
+        for _ in 0..EPISODES {
+            let group = rng.u8(..topology.groups);
+            if topology.expires_files {
+                crate::retention::expire_files(history, group, &mut rng);
+            }
+            let master = history.master(group);
+            let corruptions = draw_corruptions(history, master, &mut rng);
+            let mut generator = EpisodeGenerator {
+                rng: &mut rng,
+                topology,
+                master,
+            };
+            let mut episode = generator.any();
+
+            // Another member must keep its intact copy.
+            let members = topology.members(group);
+            let victim = *rng.choice(&members).unwrap();
+            let replaced = episode.replaced_volumes();
+            if members
+                .iter()
+                .any(|id| *id != victim && !replaced.contains(id))
+            {
+                let corrupt = |corruption| Fault::CorruptLog(victim, corruption);
+                episode.0.splice(..0, corruptions.into_iter().map(corrupt));
+            }
+
+            history.run_episode(&episode);
+            scrub_and_await_repair(history, victim);
+            history.settle();
+        }
     });
 }

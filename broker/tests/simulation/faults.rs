@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use harness::Corruption;
+
 use crate::cluster::LinkFault;
 use crate::topology::{Mode, ServerId, Topology};
 
@@ -23,6 +25,8 @@ pub(crate) enum Fault {
     BackUp(ServerId),
     /// Kills the broker, and restores its backup onto an empty volume.
     RestoreBackup(ServerId),
+    /// Changes bytes of the broker's log on its disk.
+    CorruptLog(ServerId, Corruption),
     /// Kills both servers, and gives each the other's address.
     SwapAddresses(ServerId, ServerId),
     /// Fills the server's disk to this percentage.
@@ -59,11 +63,18 @@ pub(crate) struct Episode(pub(crate) Vec<Fault>);
 
 impl Episode {
     fn faults(&self) -> impl Iterator<Item = &Fault> {
-        use Fault::{AwaitInSync, AwaitRoleChange, IdleMs, Recover, RepairLinks, WaitMs};
+        use Fault::*;
+        // A corrupted log counts only in `victims`, because it excuses no loss and no election.
         self.0.iter().filter(|fault| {
             !matches!(
                 fault,
-                WaitMs(_) | IdleMs(_) | AwaitRoleChange | AwaitInSync(_) | Recover(_) | RepairLinks
+                WaitMs(_)
+                    | IdleMs(_)
+                    | AwaitRoleChange
+                    | AwaitInSync(_)
+                    | Recover(_)
+                    | RepairLinks
+                    | CorruptLog(..)
             )
         })
     }
@@ -81,6 +92,7 @@ impl Episode {
             | ReplaceMachine(id)
             | RestoreSnapshot(id)
             | RestoreBackup(id)
+            | CorruptLog(id, _)
             | FillDisk(id, _)
             | SkewClock(id, _)
             | SlowDisk(id, _) => vec![id],
@@ -92,6 +104,18 @@ impl Episode {
             }
         });
         victims.collect()
+    }
+
+    /// Returns the servers whose volumes are emptied, or replaced by an older copy.
+    pub(crate) fn replaced_volumes(&self) -> BTreeSet<ServerId> {
+        use Fault::{EmptyVolume, ReplaceMachine, RestoreBackup, RestoreSnapshot};
+        let servers = self.faults().filter_map(|fault| match *fault {
+            EmptyVolume(id) | ReplaceMachine(id) | RestoreSnapshot(id) | RestoreBackup(id) => {
+                Some(id)
+            }
+            _ => None,
+        });
+        servers.collect()
     }
 
     /// Whether at most one broker and one name server are hit.

@@ -268,6 +268,10 @@ impl History {
         self.finish_operations();
         let deadline_ms = self.cluster.now_ms() + SETTLE_LIMIT_MS;
         while self.cluster.master(group).is_none() {
+            // The copy that the master needs may be on a slave that is cut off.
+            if self.cluster.has_awaited_repair(master) {
+                return;
+            }
             assert!(
                 self.cluster.now_ms() < deadline_ms,
                 "{master:?} does not serve"
@@ -627,8 +631,16 @@ impl History {
         };
         let names_remedy = |why: &String| remedies.iter().any(|remedy| why.contains(remedy));
 
+        // If the elected member waits for a repair, the others follow it and know of no problem.
+        let waits_for_another = |cluster: &Cluster, id: ServerId| {
+            let mut members = topology.members(id.group().unwrap()).into_iter();
+            !cluster.has_awaited_repair(id)
+                && members.any(|other| cluster.has_awaited_repair(other))
+        };
+
         for id in topology.brokers() {
             while self.cluster.master(id.group().unwrap()).is_none()
+                && !waits_for_another(&self.cluster, id)
                 && let Some(status) = self.cluster.readiness(id)
                 && !status.as_ref().is_err_and(names_remedy)
             {
@@ -825,6 +837,7 @@ impl History {
                     volume.cut_power(0);
                 }
             }
+            Fault::CorruptLog(id, corruption) => cluster.server(id).volume.corrupt_log(corruption),
             Fault::BackUp(id) => cluster.back_up(id),
             Fault::RestoreBackup(id) => cluster.restore_backup(id),
             Fault::Promote(id) => self.workload.start(cluster, id, Operation::Promote),

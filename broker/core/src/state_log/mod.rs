@@ -91,6 +91,8 @@ pub struct StateLog {
     /// One more than the log position of the last topic deletion that removed queues, or 0 if there
     /// is no such deletion.
     queues_deleted_below_phy_offset: AtomicU64,
+    /// Whether the last attempt to load the state from the log has failed.
+    has_load_failed: AtomicBool,
     is_writer: AtomicBool,
     is_state_derived_from_log: AtomicBool,
     /// Whether the tables must be reloaded, because they may contain changes that the log does not
@@ -196,6 +198,7 @@ impl StateLog {
             applied_phy_offset: AtomicU64::new(0),
             last_barrier_phy_offset: AtomicU64::new(0),
             queues_deleted_below_phy_offset: AtomicU64::new(0),
+            has_load_failed: AtomicBool::new(false),
             is_writer: AtomicBool::new(false),
             is_state_derived_from_log: AtomicBool::new(false),
             must_reload: AtomicBool::new(true),
@@ -280,11 +283,22 @@ impl StateLog {
     /// truncating the log at `position` would bring the topic back without the content of its
     /// queues. The queues could then be refilled only by copying the whole log again.
     pub fn has_deleted_queues_from(&self, position: u64) -> bool {
-        self.queues_deleted_below_phy_offset.load(Ordering::Acquire) > position
+        // If the state could not be loaded, any record may be such a deletion.
+        self.has_load_failed.load(Ordering::Acquire)
+            || self.queues_deleted_below_phy_offset.load(Ordering::Acquire) > position
+    }
+
+    /// Whether a part of the log must be repaired or given up before this broker can become master.
+    /// That is so for a state record, and for a record whose queue offset a new message could take.
+    pub fn awaits_repair(&self) -> bool {
+        let has_corruption = || !self.store.corruption_report().awaiting_repair.is_empty();
+        self.store.has_undispatched_corruption()
+            || (self.has_load_failed.load(Ordering::Acquire) && has_corruption())
     }
 
     /// Resets [`Self::has_deleted_queues_from`]. Call this when the log has been emptied.
     pub fn forget_deleted_queues(&self) {
+        self.has_load_failed.store(false, Ordering::Release);
         self.queues_deleted_below_phy_offset
             .store(0, Ordering::Release);
     }
@@ -382,6 +396,14 @@ impl StateLog {
     /// record, waits for the repair and tries again. If there is no repair to wait for, poisons the
     /// store.
     fn catch_up_and_lock(&self) -> MutexGuard<'_, StateLogInner> {
+        // A new message could take the queue offset of a record that recovery had to skip.
+        while self.store.has_undispatched_corruption() {
+            if !self.store.pause_for_repair() {
+                self.poison_unreadable_store();
+                return self.inner.lock();
+            }
+        }
+
         loop {
             // Remember how many reads have failed so far because their record awaits repair. If
             // this count grows during the catch-up, there is a repair to wait for.

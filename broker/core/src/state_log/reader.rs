@@ -114,9 +114,13 @@ impl StateLog {
                 inner.next_queue_offset = start;
                 self.must_reload.fetch_or(is_reload, Ordering::AcqRel);
             }
-            // No snapshot is usable, or a record cannot be decoded: detach the state.
+            // Detach the state if no snapshot is usable, or if a record cannot be decoded.
             Ok(Attachment::Detached) | Err(_) => self.set_snapshot(inner, None),
         }
+
+        let has_load_failed = attach_result.is_err() && inner.snapshot_phy_range.is_none();
+        self.has_load_failed
+            .store(has_load_failed, Ordering::Release);
         attach_result.map(drop)
     }
 

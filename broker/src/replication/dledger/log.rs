@@ -617,6 +617,7 @@ mod tests {
         let kept_entry = store.append_entry(1, RaftFrameHeader::EMPTY, b"").unwrap();
         store.append_entry(1, RaftFrameHeader::EMPTY, b"").unwrap();
         store.drive_blocking();
+        store.step(store::StoreBackgroundTaskKind::Flush);
 
         // The disk recovers after the first attempt has failed.
         disk.writes_fail.store(true, Ordering::Relaxed);

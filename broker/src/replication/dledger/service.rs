@@ -255,6 +255,15 @@ pub struct DLedgerStartupState {
     listener: runtime::net::UnregisteredTcpListener,
 }
 
+impl DLedgerStartupState {
+    /// The commit index in the state file, if there is such a file. A starting member reads the
+    /// headers of all entries from that index on.
+    pub(crate) fn saved_commit_index(&self) -> Option<u64> {
+        let state = self.raft_state.as_ref()?;
+        Some(state.hard_state.commit)
+    }
+}
+
 /// Reads the member's Raft state file and binds its Raft port. Call this before the store is
 /// opened.
 pub fn prepare(
@@ -684,12 +693,14 @@ fn open_member(
     )
     .retry_while(can_recover);
 
-    // The member may have lost log entries that it had acknowledged, in two ways:
+    // The member may have lost log entries that it had acknowledged, in three ways:
     // - Its log was replaced with an older copy. Only the store can detect that. The state file is
     //   in the log's directory, so it was replaced too, and lacks the member's newer votes.
+    // - The last entries of its log were corrupted, and recovery has removed them.
     // - The member has crashed.
     let may_have_lost_entries = startup_state.raft_state.as_ref().is_some_and(|state| {
         store.was_log_replaced()
+            || store.has_lost_synced_records()
             || state.may_have_lost(store.last_shutdown(), store.written_offset())
     });
 

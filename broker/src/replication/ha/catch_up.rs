@@ -29,7 +29,9 @@ use super::error::ReplicationError;
 use super::metadata_sync::MetadataSyncError;
 use super::peer::{self, PeerReplicationInfo};
 use super::protocol::HaStreamStartPosition;
-use super::{HaContext, InSyncReplicaPolicy, TICK, metadata_sync, missing_log, slave};
+use super::{
+    AWAITS_REPAIR, HaContext, InSyncReplicaPolicy, TICK, metadata_sync, missing_log, slave,
+};
 
 /// The text that is written to the [marker file](marker_path) if the broker has started with an
 /// empty volume.
@@ -261,6 +263,7 @@ pub(super) async fn become_master(context: &HaContext, is_sync: bool, may_lack_m
     } = CatchUp::new(context, is_sync, may_lack_messages)
         .run()
         .await;
+    wait_for_repair(broker).await;
 
     // A slave may be acting as master in this broker's place. It must stop doing so before this
     // broker copies its progress.
@@ -528,6 +531,26 @@ async fn wait_for_replica(context: &HaContext, slaves: &[String]) {
     }
 }
 
+/// Waits until the corrupted parts of the log that a master needs are repaired or given up, and
+/// then loads the state from the log.
+async fn wait_for_repair(broker: &Arc<BrokerState>) {
+    if !broker.state_log.awaits_repair() {
+        return;
+    }
+
+    tracing::warn!("not serving as master yet: {AWAITS_REPAIR}");
+    broker
+        .node
+        .set_catch_up_reason(Some(AWAITS_REPAIR.to_owned()));
+    while broker.state_log.awaits_repair() {
+        sleep(PAUSE).await;
+    }
+
+    // The promotion reads the log again, and handles any error.
+    let state_log = Arc::clone(&broker.state_log);
+    let _ = spawn_blocking(move || state_log.catch_up()).await;
+}
+
 /// Removes the markers of the catch-up, and gives the broker the master role.
 fn start_serving(broker: &BrokerState, may_lack_messages: bool) {
     let config = &broker.node.settings.raw_config;
@@ -619,6 +642,11 @@ async fn poll_slaves(context: &HaContext) -> SlavePoll {
         let client = context.client.clone();
         runtime::task::spawn_in(&mut comparisons, async move {
             let result = divergence::compare_with_slave(&broker, &client, &address).await;
+
+            // The slave's log may await a repair from this broker, which no name server lists yet.
+            if let Ok(SlaveLogComparison::Unknown(ReplicationError::LogChanged)) = result {
+                peer::request_follow(&client, &broker, &address).await;
+            }
             (address, result)
         });
     }

@@ -5,6 +5,7 @@
 //! is equal too. The end of the last common message can therefore be found by binary search: first
 //! over the beginnings of the files, then over the messages of one file.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use broker_core::BrokerState;
@@ -166,6 +167,26 @@ pub(super) async fn first_gap_to_refill(
         return Ok(None);
     }
     Ok(Some(from))
+}
+
+/// Makes the other broker verify its copy of `range`, before this broker discards its own copy.
+/// Fails if a part of that range is corrupted there. The other broker then repairs that part from
+/// this broker's log.
+pub(super) async fn check_intact(
+    other: &PeerLogClient<'_>,
+    info: &PeerReplicationInfo,
+    range: Range<u64>,
+) -> Result<(), ReplicationError> {
+    let start = range.start.max(info.min_phy_offset);
+    let end = range.end.min(info.written_offset);
+    for from in (start..end).step_by(MAX_RANGE_BYTES as usize) {
+        let piece = (from, end.min(from + MAX_RANGE_BYTES));
+        let checksums = peer::fetch_checksums(other.client, other.address, vec![piece]).await?;
+        if checksums.contains(&None) {
+            return Err(ReplicationError::LogChanged);
+        }
+    }
+    Ok(())
 }
 
 /// Returns the index of the last range that is equal in both logs. The binary search assumes that

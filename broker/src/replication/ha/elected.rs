@@ -521,7 +521,7 @@ impl AssignmentRunner<'_> {
             .unwrap_or(log_end)
             .max(log_start);
 
-        self.discard_diverged_tail(log_start..log_end, common_end)
+        self.discard_diverged_tail(master_address, master_info, log_start..log_end, common_end)
             .await?;
 
         // Verify by checksums that the remaining log is a prefix of the master's log, and truncate
@@ -543,12 +543,20 @@ impl AssignmentRunner<'_> {
     /// `common_end`. That is the position at which the log diverges from the master's.
     async fn discard_diverged_tail(
         &self,
+        master_address: &str,
+        master_info: &PeerReplicationInfo,
         log_range: std::ops::Range<u64>,
         common_end: u64,
     ) -> Result<(), ReplicationError> {
         let context = self.ha_context;
         let failover = self.failover;
         let broker = &context.broker;
+
+        // Keep the log up to `common_end`, unless the rest records the deletion of a topic. The
+        // master still has that topic, and this broker can rebuild the topic's queues only by
+        // copying the master's whole log. In that case, `kept_end` is the start of the log.
+        let kept_end =
+            slave::safe_truncation_point(context, master_address, master_info, common_end).await?;
 
         // The part after `common_end` will be truncated. Save that part in a separate file first,
         // so that an administrator can recover its messages.
@@ -557,11 +565,6 @@ impl AssignmentRunner<'_> {
                 .save_copy_before_truncation(common_end..log_range.end)
                 .await;
         }
-
-        // Keep the log up to `common_end`, unless the rest records the deletion of a topic. The
-        // master still has that topic, and this broker can rebuild the topic's queues only by
-        // copying the master's whole log. In that case, `kept_end` is the start of the log.
-        let kept_end = slave::safe_truncation_point(context, common_end);
 
         // Discarding the whole log also discards confirmed messages. The mark *untrusted* keeps
         // this broker from being elected until it has copied those messages again.

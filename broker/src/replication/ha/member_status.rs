@@ -6,7 +6,7 @@ use protocol::controller::{ReplicaActivityInEpoch, ReplicaFailoverStatus};
 use remoting::metrics::MetricsPage;
 use serde_json::{Value, json};
 
-use super::ReplicaNotReadyReason;
+use super::{AWAITS_REPAIR, ReplicaNotReadyReason};
 
 /// The response to FAILOVER_STATUS; `None` if the broker is not in controller mode.
 pub(crate) fn member_status(broker: &BrokerState) -> Option<ReplicaFailoverStatus> {
@@ -20,7 +20,8 @@ pub(crate) fn member_status(broker: &BrokerState) -> Option<ReplicaFailoverStatu
 
     // A member that neither leads nor follows reports the reason. If several reasons apply, it
     // reports the first of these: the controller is unreachable, the controller names a problem,
-    // the link to the master is down.
+    // the link to the master is down, the log awaits a repair.
+    let awaits_repair = || !broker.store.corruption_report().awaiting_repair.is_empty();
     let leads_or_follows = match role {
         ReplicaRole::Master => true,
         ReplicaRole::Slave => report.activity == ReplicaActivityInEpoch::Following,
@@ -38,6 +39,7 @@ pub(crate) fn member_status(broker: &BrokerState) -> Option<ReplicaFailoverStatu
         controller_error
             .or_else(|| member.problem().map(str::to_owned))
             .or(link_problem)
+            .or_else(|| awaits_repair().then(|| AWAITS_REPAIR.to_owned()))
             .unwrap_or_else(|| "the group is changing its master".to_owned())
     });
 

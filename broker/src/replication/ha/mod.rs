@@ -279,6 +279,9 @@ pub(crate) fn status(broker: &BrokerState) -> HARuntimeInfo {
     }
 }
 
+/// Why a broker does not become master while its log awaits a repair.
+const AWAITS_REPAIR: &str = "this broker waits for an intact copy of a corrupted part of its log: start the other brokers of its group, or set maxRepairWaitSeconds=0 to give that part up";
+
 /// Returns the role with which a broker starts. A master that may have lost messages starts as
 /// `Undecided`, and stays so until it has asked its slaves for those messages.
 pub(crate) fn initial_role(config: &BrokerConfig, store: &MessageStore) -> RoleState {
@@ -295,6 +298,12 @@ pub(crate) fn initial_role(config: &BrokerConfig, store: &MessageStore) -> RoleS
         role.withdraw();
     }
     role
+}
+
+/// Whether [`initial_role`] is that of a master.
+pub(crate) fn starts_as_master(config: &BrokerConfig) -> bool {
+    let role = RoleState::configured(config);
+    role.role == ReplicaRole::Master && !catch_up::is_needed(config, &role)
 }
 
 /// The replication port. It is bound before the store is opened.

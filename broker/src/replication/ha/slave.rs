@@ -614,7 +614,11 @@ pub(super) async fn align_by_checksums(
         address,
     };
     let comparison = match divergence::first_gap_to_refill(store, &master_log, master).await? {
-        Some(gap_start) => CommitLogComparison::SameUntil(gap_start),
+        Some(gap_start) => {
+            let after_gap = gap_start + store.segment_size()..local_end;
+            divergence::check_intact(&master_log, master, after_gap).await?;
+            CommitLogComparison::SameUntil(gap_start)
+        }
         None => divergence::compare(store, &master_log, master).await?,
     };
 
@@ -651,7 +655,7 @@ pub(super) async fn align_by_checksums(
     // Keep the log up to `common_end`, unless the rest records the deletion of a topic that the
     // master still has. This slave can rebuild that topic's queues only by copying the master's
     // whole log. In that case, `kept_end` is `local_start`, so nothing is kept.
-    let kept_end = safe_truncation_point(context, common_end);
+    let kept_end = safe_truncation_point(context, address, master, common_end).await?;
     truncate_log(context, kept_end).await?;
     if kept_end == local_start {
         start_empty_log_at(store, master.min_phy_offset).await?;
@@ -664,13 +668,26 @@ pub(super) async fn align_by_checksums(
 ///
 /// If the slave's log records the deletion of a topic after `common`, the slave keeps nothing. The
 /// master still has that topic, and the slave can rebuild the topic's queues only by copying the
-/// master's whole log.
-pub(super) fn safe_truncation_point(context: &HaContext, common: u64) -> u64 {
+/// master's whole log. That fails while the copy of the master at `address` is corrupted.
+pub(super) async fn safe_truncation_point(
+    context: &HaContext,
+    address: &str,
+    master: &PeerReplicationInfo,
+    common: u64,
+) -> Result<u64, ReplicationError> {
     if !context.broker.state_log.has_deleted_queues_from(common) {
-        return common;
+        return Ok(common);
     }
+
+    let log_start = context.broker.store.min_phy_offset();
+    let master_log = PeerLogClient {
+        client: &context.client,
+        address,
+    };
+    divergence::check_intact(&master_log, master, log_start..common).await?;
+
     tracing::warn!("the master has a topic that was deleted here: copying all of its log");
-    context.broker.store.min_phy_offset()
+    Ok(log_start)
 }
 
 /// Truncates the log at `position`, in order to copy the rest from the master again. In controller
