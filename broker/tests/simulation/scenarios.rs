@@ -535,6 +535,10 @@ fn an_offset_that_a_full_disk_has_refused_is_replicated_later() {
         history.settle();
         fill_disks(&mut history, 100);
         repeat(&mut history, master, Operation::Send);
+
+        // The master may notice the full disk only now, and hand its role over. Wait for that,
+        // because a commit in the last 200 ms before an election can be lost.
+        history.idle(500);
         commit_offset(&mut history, master, 1).unwrap();
         history.idle(6_000);
         fill_disks(&mut history, 0);
