@@ -88,7 +88,7 @@ async fn the_error_for_a_later_slice_says_that_the_earlier_ones_may_be_stored() 
 
 /// A batch that begins with `count` messages that have `properties`, and ends with `plain_count`
 /// messages that have none.
-fn mixed_batch(count: usize, properties: &str, plain_count: usize) -> RemotingCommand {
+pub(crate) fn mixed_batch(count: usize, properties: &str, plain_count: usize) -> RemotingCommand {
     let message = BatchMessage {
         flag: 0,
         body: b"body",

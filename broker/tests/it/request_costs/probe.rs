@@ -39,7 +39,7 @@ thread_local! {
     static HANDED_OFF_UNITS: Cell<usize> = const { Cell::new(0) };
 }
 
-/// What the broker has done in a period.
+/// The costs of the broker's work in one measured period.
 #[derive(Default)]
 pub(super) struct Readings {
     /// The units of the longest poll of a task.

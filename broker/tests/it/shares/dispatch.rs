@@ -2,10 +2,10 @@
 
 use broker::BrokerSettings;
 use harness::{DiskFault, DiskOperation, SimulatedDisk};
-use protocol::message::{BatchMessage, push_batch_message};
 use store::MAX_UNDISPATCHED;
 
 use super::*;
+use crate::large_batches::mixed_batch;
 
 /// The sizes of the batches, in messages. The first is close to the default `maxMessageSize`.
 const BATCH_SIZES: [usize; 2] = [61_440, 4_096];
@@ -15,19 +15,8 @@ const KEY_COUNT: usize = 16;
 fn batch_with_keys(message_count: usize) -> RemotingCommand {
     let keys = Vec::from_iter((0..KEY_COUNT).map(|key| format!("{key:x}"))).join(" ");
     let properties = format!("KEYS\u{1}{keys}\u{2}");
-    let message = BatchMessage {
-        flag: 0,
-        body: b"body",
-        properties: properties.as_bytes(),
-    };
-
-    let mut body = Vec::new();
-    for _ in 0..message_count {
-        push_batch_message(&mut body, &message).unwrap();
-    }
-    let mut request = send_request("T", 0, 1, "", &body).with_ext("m", "true");
-    request.code = code::SEND_BATCH_MESSAGE;
-    request
+    let plain_count = 0;
+    mixed_batch(message_count, &properties, plain_count)
 }
 
 #[apply(simulated_test!)]
