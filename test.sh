@@ -149,6 +149,7 @@ histories() { # runs more seeds of the simulations: a broker, clusters, their sc
   SIMULATION_SEEDS=100..500 "${run[@]}" --test simulation every_history_of_a_cluster || code=1
   SIMULATION_SEEDS=56..168 "${run[@]}" --test simulation every_history_with_a_faulty_disk || code=1 # the other 8 of its 12 setups
   SIMULATION_SEEDS=12..120 "${run[@]}" --test simulation every_history_with_a_corrupted_log || code=1
+  SIMULATION_SEEDS=48..288 "${run[@]}" --test simulation every_history_with_a_faulty_file || code=1
   SIMULATION_SEEDS=0..24 "${run[@]}" --test simulation -- --skip every_history || code=1
   SIMULATION_SEEDS=15..1000 "${run[@]}" --lib the_six_rules || code=1
   return "$code"

@@ -11,7 +11,7 @@ use broker_core::access::plain;
 use broker_core::access::plain::PlainAclManager;
 use broker_core::access::users::AclUser;
 use broker_core::ack::{PendingSendAckTable, SendAckLevel, SendResponseEncoder};
-use broker_core::config_file::ConfigFileWriter;
+use broker_core::config_file::{ConfigFileError, ConfigFileWriter};
 use broker_core::delay::delivery::DueMessageDeliverer;
 use broker_core::delay::schedule::{DelayLevels, ScheduleMessageService};
 use broker_core::delay::timers::{PeerBrokerTimerProgress, TimerMessageService, TimerSettings};
@@ -55,9 +55,9 @@ use crate::http::HealthProbeState;
 use crate::master_services::MasterOnlyServices;
 use crate::processor::{self, RequestDispatcher};
 use crate::replication::dledger;
-use crate::replication::dledger::service::{DLedgerHandle, DLedgerStartupState};
+use crate::replication::dledger::service::{DLedgerHandle, DLedgerStartupState, RaftMemberOpener};
 use crate::replication::ha::{self, HaService, metadata_sync};
-use crate::replication::repair::{LogRepair, hold_reads, scrub};
+use crate::replication::repair::{LogRepair, RepairSignal, repair_before_recovery, scrub};
 use crate::retention::compaction::CompactionService;
 use crate::transaction::transaction_check;
 use crate::{forward, pull};
@@ -104,7 +104,7 @@ pub enum BrokerStartError {
     Store(#[from] store::StoreError),
     /// A file in the store's `config` directory cannot be read.
     #[error(transparent)]
-    ConfigFile(#[from] config_file::ConfigFileError),
+    ConfigFile(#[from] ConfigFileError),
     /// The log has state records of a format that this version does not read.
     #[error(transparent)]
     StateLog(#[from] StateLogRecordError),
@@ -288,14 +288,18 @@ impl Broker {
         let dledger_startup = prepare_dledger(&settings, &mut store_config)?;
 
         // Open the store, and build the broker around it.
+        let port = listen_address.port();
+        let repair_count =
+            repair_before_recovery(&settings, &tls, port, &store_config, &disk).await;
         let store = open_store(store_config, Arc::clone(&clock), disk).await?;
+        store.count_earlier_repairs(repair_count);
 
         // From now on, reads of corrupted records wait for a repair. A broker that starts as master
-        // reads its state records before the repair runs, and would wait forever. For such a broker,
-        // `start_repair` below calls `hold_reads`.
-        let has_new_range = Arc::default();
-        if !ha::starts_as_master(&settings.raw_config) {
-            hold_reads(&store, &has_new_range);
+        // reads its state records before the repair runs, and would wait forever, so its reads are
+        // held only later.
+        let repair_signal = RepairSignal::default();
+        if ha::initial_role(&settings.raw_config).role != ReplicaRole::Master {
+            repair_signal.hold_reads(&store);
         }
 
         let addresses = (listen_address, ha_listener.port());
@@ -315,7 +319,7 @@ impl Broker {
         warn_of_lost_topics(state);
         persist_metadata(state).await;
 
-        let repair = LogRepair::new(state, has_new_range);
+        let repair = LogRepair::new(state, repair_signal.clone());
 
         // Start the services, and accept clients only after that.
         broker
@@ -323,10 +327,7 @@ impl Broker {
             .map_err(BrokerStartError::Thread)?;
         broker.spawn(role_change::follow(Arc::clone(state), broker.stop.clone()));
         if let Some(startup) = dledger_startup {
-            if let Some(index) = startup.saved_commit_index() {
-                repair.repair_entry_headers_from(index).await;
-            }
-            broker.start_dledger(startup)?;
+            broker.start_dledger(startup, &repair).await?;
         }
 
         // Each mode has now recorded a possible loss of messages in its own files.
@@ -335,6 +336,7 @@ impl Broker {
             let _ = runtime::task::spawn_blocking(move || store.acknowledge_lost_records()).await;
         }
 
+        repair_signal.hold_reads(&state.store);
         broker.start_repair(repair);
         broker.add_missing_users(users_to_migrate);
         broker.spawn(crate::placement::run(
@@ -410,12 +412,27 @@ impl Broker {
     }
 
     /// Starts this broker's member of its dledger group.
-    fn start_dledger(&self, startup: DLedgerStartupState) -> Result<(), BrokerStartError> {
+    async fn start_dledger(
+        &self,
+        startup: DLedgerStartupState,
+        repair: &LogRepair,
+    ) -> Result<(), BrokerStartError> {
         let Some(config) = self.state.node.settings.dledger.clone() else {
             return Ok(());
         };
-        let handle =
-            DLedgerHandle::start(&self.state, startup, config).map_err(BrokerStartError::Group)?;
+
+        // The member reads the headers of its uncommitted entries, which may be corrupted.
+        let opener = RaftMemberOpener::new(&self.state, startup, config);
+        let handle = loop {
+            let error = match opener.open() {
+                Ok(member) => break DLedgerHandle::start(opener, member),
+                Err(error) => error,
+            };
+            if !repair.repair_before_joining().await {
+                break Err(error);
+            }
+        };
+        let handle = handle.map_err(BrokerStartError::Group)?;
         let _ = self.context.dledger.set(handle);
 
         let context = Arc::clone(&self.context);
@@ -432,8 +449,6 @@ impl Broker {
     /// Starts the task that repairs corrupted parts of the log, and the scrubber that looks for
     /// them.
     fn start_repair(&self, repair: LogRepair) {
-        hold_reads(&self.state.store, &repair.has_new_range);
-
         let context = Arc::clone(&self.context);
         let stop = self.stop.clone();
         self.spawn(async move {
@@ -1002,6 +1017,10 @@ pub(crate) fn build(
     let (registrar, registrar_inputs) = NamesrvRegistrar::new();
     let unlogged_changes = Arc::<UnloggedMetadataChanges>::default();
 
+    // The state log is read through its own queue.
+    system_queues::load_state_queue(&store)?;
+    set_aside_corrupted_files(&settings, &store)?;
+
     let metadata = load_metadata(
         &settings,
         config_writer,
@@ -1044,10 +1063,11 @@ pub(crate) fn build(
         new_deliverer(),
     );
 
+    ha::mark_possible_loss(&raw_config, &store);
     let node = BrokerNode::new(BrokerNodeInitParams {
         settings,
         clock,
-        role: ha::initial_role(&raw_config, &store),
+        role: ha::initial_role(&raw_config),
         stats,
         registrar,
         tls,
@@ -1070,13 +1090,45 @@ pub(crate) fn build(
         Arc::new(timers),
     );
 
-    // The order of these three steps matters. The state log is read through its own queue, so load
-    // that queue first. The state log then restores the next offset of each empty queue. The queues
-    // of the background services need these offsets, so they are loaded last.
-    system_queues::load_state_queue(&state.store)?;
+    // The state log restores the next offset of each empty queue. The queues of the background
+    // services need these offsets, so they are loaded afterwards.
     load_state_log(&state, unlogged_changes, on_damage)?;
     system_queues::load_service_queues(&state.store)?;
     Ok((Arc::new(state), registrar_inputs))
+}
+
+/// Renames each corrupted file in the store's `config` directory, so that its `.bak` or the state
+/// log replaces it. Fails if neither can.
+fn set_aside_corrupted_files(
+    settings: &BrokerSettings,
+    store: &MessageStore,
+) -> Result<(), ConfigFileError> {
+    let config_dir = settings.store_root.join("config");
+    let offsets_path = config_dir.join(if settings.raw_config.enable_lmq {
+        "lmqConsumerOffset.json"
+    } else {
+        "consumerOffset.json"
+    });
+    let does_log_take_precedence = || {
+        Ok(store.max_offset(STATE_TOPIC, 0) > 0
+            && !files_overrule_state_log(settings)?
+            && !config_file::is_foreign(&offsets_path)?)
+    };
+
+    for (name, is_logged) in [
+        ("topics.json", true),
+        ("topicQueueMapping.json", true),
+        ("subscriptionGroup.json", true),
+        ("users.json", user_cipher(settings).is_some()),
+        ("messageRequestMode.json", true),
+        ("consumerOffset.json", true),
+        ("lmqConsumerOffset.json", true),
+        ("delayOffset.json", true),
+    ] {
+        let is_in_log = || Ok(is_logged && does_log_take_precedence()?);
+        config_file::set_aside_if_corrupted(&**store.disk(), &config_dir.join(name), is_in_log)?;
+    }
+    Ok(())
 }
 
 /// Loads the topics, groups, users, request modes and offsets from the files in the store's
@@ -1253,7 +1305,7 @@ fn forward_delay_progress(state: &BrokerState) {
 /// Whether the JSON files with the topics and the consumer groups take precedence over the state
 /// log. This is the case if another program, such as Apache's broker, has written one of these
 /// files.
-fn files_overrule_state_log(settings: &BrokerSettings) -> Result<bool, BrokerStartError> {
+fn files_overrule_state_log(settings: &BrokerSettings) -> Result<bool, ConfigFileError> {
     // On a dledger member, the files never take precedence. Apache's broker cannot have run on our
     // Raft log. Also, a file of one member must not overrule the log that all members share.
     if settings.dledger.is_some() {

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
+use protocol::file_checksum::{self, FileCorruption};
 use protocol::json;
 use serde::{Deserialize, Serialize};
 
@@ -33,6 +34,13 @@ pub enum KvConfigError {
     Unreadable {
         path: PathBuf,
         source: std::io::Error,
+    },
+    #[error(
+        "{path} is corrupted ({source}). If you have edited the file, correct it and remove the field `checksum`. Otherwise copy the file from another name server, or delete it to start without KV tables"
+    )]
+    Corrupted {
+        path: PathBuf,
+        source: FileCorruption,
     },
     #[error("{path} is not a KV file: {source}")]
     Malformed {
@@ -73,6 +81,10 @@ impl KvConfigManager {
         let tables = match std::fs::read(path) {
             Ok(bytes) if bytes.is_empty() => BTreeMap::new(),
             Ok(bytes) => {
+                file_checksum::verify(&bytes).map_err(|source| KvConfigError::Corrupted {
+                    path: path.to_owned(),
+                    source,
+                })?;
                 json::from_slice::<KvConfigFile>(&bytes)
                     .map_err(|source| KvConfigError::Malformed {
                         path: path.to_owned(),
@@ -152,7 +164,8 @@ impl KvConfigManager {
     }
 
     fn write(&self, contents: &KvConfigFile) -> std::io::Result<()> {
-        write_atomically(&self.path, &serde_json::to_vec_pretty(contents)?)
+        let text = file_checksum::add(&serde_json::to_string_pretty(contents)?);
+        write_atomically(&self.path, text.as_bytes())
     }
 }
 
@@ -206,7 +219,7 @@ mod tests {
         assert_eq!(kv.list("other"), None);
         let json: serde_json::Value =
             serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
-        assert_eq!(json, serde_json::json!({"configTable": {"ns": {"k": "v"}}}));
+        assert_eq!(json["configTable"], serde_json::json!({"ns": {"k": "v"}}));
     }
 
     #[test]
@@ -234,11 +247,17 @@ mod tests {
     fn a_damaged_file_is_refused() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("kvConfig.json");
-        std::fs::write(&path, "{\"configTable\":").unwrap();
-        assert!(matches!(
-            KvConfigManager::load(&path),
-            Err(KvConfigError::Malformed { .. })
-        ));
+        let mut kv = KvConfigManager::load(&path).unwrap();
+        kv.put("ns", "k", "broker-a:8").unwrap();
+
+        let mut versions = harness::corrupted_versions(&std::fs::read(&path).unwrap());
+        // As in upstream, an empty file stands for empty tables.
+        versions.retain(|version| !version.is_empty());
+        for corrupted in versions {
+            std::fs::write(&path, corrupted).unwrap();
+            let result = KvConfigManager::load(&path);
+            assert!(matches!(result, Err(KvConfigError::Corrupted { .. })));
+        }
     }
 
     #[test]

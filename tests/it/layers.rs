@@ -54,7 +54,7 @@ const ALLOWED: &[(&str, &str)] = &[
         "admin config operator-core operator-executor protocol remoting",
     ),
     ("operator-bin", "operator operator-core"),
-    ("backup", "store"),
+    ("backup", "protocol store"),
     ("bench", "grpc protocol remoting"),
     ("health", "protocol"),
     (

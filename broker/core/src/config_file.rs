@@ -1,21 +1,24 @@
 //! The JSON files in `<root>/config`, in the format of the Java broker.
 //!
 //! Each write replaces the whole file ([`store::replace_file`]) and keeps the old content as
-//! `<name>.bak`, so after a crash at least one of the two is complete. Reading tries the file first
-//! and then its `.bak`. One thread writes all files ([`ConfigFileWriter`]), so requests never wait
-//! for the disk.
+//! `<name>.bak`, so after a crash at least one of the two is complete. One thread writes all files
+//! ([`ConfigFileWriter`]), so requests never wait for the disk. Each file has a [`file_checksum`].
+//!
+//! At startup, [`set_aside_if_corrupted`] renames a corrupted file to `<name>.corrupted`. The file
+//! then counts as missing: [`read`] uses its `.bak`, and the state log takes precedence over that.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
+use protocol::file_checksum::{self, FileCorruption, FileOrigin};
 use protocol::json;
 use remoting::LogThrottle;
 use runtime::sync::{Condvar, Mutex, MutexGuard};
 use runtime::thread::JoinHandle;
-use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::de::DeserializeOwned;
 use store::{DirectoryUpdate, Disk};
 use tokio::time::Instant;
 
@@ -27,8 +30,8 @@ const MIN_REWRITE_INTERVAL: Duration = Duration::from_millis(100);
 /// The maximum rate at which [`ConfigFileWriter::save_later`] rewrites a file. With this limit,
 /// larger files are rewritten less often.
 const REWRITE_BYTES_PER_MS: u64 = 2 * 1024;
-/// The beginning of every text that [`with_checksum`] returns.
-const CHECKSUM_PREFIX: &str = "{\"checksum\":";
+/// The extension that is added to the name of a corrupted file. Only the last such file is kept.
+const CORRUPTED_EXTENSION: &str = "corrupted";
 
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigFileError {
@@ -39,9 +42,21 @@ pub enum ConfigFileError {
         source: io::Error,
     },
     #[error(
-        "{path} is damaged ({reason}), and there is no .bak that can be read. Put back a copy of the file, or delete it to start without what it contained"
+        "{path} is corrupted ({reason}), and neither its .bak nor the log can replace it. If you have edited the file, correct it and remove the field `checksum`. Otherwise put back a copy of the file, or delete it to start without what it contained"
     )]
-    Damaged {
+    Corrupted {
+        path: PathBuf,
+        reason: FileCorruption,
+    },
+    #[error("cannot rename the corrupted file {path}")]
+    SetAside {
+        path: PathBuf,
+        #[source]
+        source: io::Error,
+    },
+    /// The file is valid JSON, but does not have the expected fields.
+    #[error("{path} is invalid ({reason}). Correct the file, or put back a copy")]
+    Invalid {
         path: PathBuf,
         reason: json::JsonError,
     },
@@ -50,72 +65,106 @@ pub enum ConfigFileError {
     Unsupported { path: PathBuf, reason: String },
 }
 
-/// Reads and parses `path`. If the file is missing, empty or damaged, its `.bak` is read instead.
-/// Returns `None` if both files are missing or empty. Fails if neither file is usable and at least
-/// one is damaged.
+/// Renames `path` if it is corrupted. If the `.bak` would be read instead and is corrupted too,
+/// renames it as well. `is_in_log` says whether the state log can replace the file.
+///
+/// # Errors
+///
+/// If neither the `.bak` nor the state log can replace a corrupted file. Nothing is renamed then.
+pub fn set_aside_if_corrupted(
+    disk: &dyn Disk,
+    path: &Path,
+    is_in_log: impl FnOnce() -> Result<bool, ConfigFileError>,
+) -> Result<(), ConfigFileError> {
+    let mut corrupted_files = Vec::new();
+    let mut has_usable_version = false;
+    for version in [path.to_owned(), backup_path(path)] {
+        match read_bytes(&version)?.as_deref().map(file_checksum::verify) {
+            Some(Ok(_)) => {
+                has_usable_version = true;
+                break;
+            }
+            Some(Err(reason)) => corrupted_files.push((version, reason)),
+            None => {}
+        }
+    }
+
+    let is_replaceable = corrupted_files.is_empty() || has_usable_version || is_in_log()?;
+    for (path, reason) in corrupted_files {
+        if !is_replaceable {
+            return Err(ConfigFileError::Corrupted { path, reason });
+        }
+
+        let kept_path = path.with_added_extension(CORRUPTED_EXTENSION);
+        if let Err(source) = disk.rename(&path, &kept_path) {
+            return Err(ConfigFileError::SetAside { path, source });
+        }
+        tracing::error!(
+            "{} is corrupted ({reason}), and is replaced from the log or from its .bak. It is kept as {}. If you have edited it, stop the broker, correct the kept file, remove its field `checksum`, and rename it back",
+            path.display(),
+            kept_path.display()
+        );
+    }
+    Ok(())
+}
+
+/// Reads, verifies and parses `path`. If the file is missing or empty, its `.bak` is read instead.
+/// Returns `None` if both files are missing or empty.
 pub fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, ConfigFileError> {
-    let main_error = match read_one(path)? {
-        Some(Ok(value)) => return Ok(Some(value)),
-        Some(Err(reason)) => Some(reason),
-        None => None,
+    if let Some(value) = read_one(path)? {
+        return Ok(Some(value));
+    }
+
+    let previous_value = read_one(&backup_path(path))?;
+    if previous_value.is_some() {
+        tracing::warn!(file = %path.display(), "the file is missing or empty, so its .bak is read");
+    }
+    Ok(previous_value)
+}
+
+fn read_one<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, ConfigFileError> {
+    let Some(bytes) = read_bytes(path)? else {
+        return Ok(None);
     };
 
-    let backup = backup_path(path);
-    match (read_one(&backup)?, main_error) {
-        (Some(Ok(value)), main_error) => {
-            let reason =
-                main_error.map_or_else(|| "missing or empty".to_owned(), |e| e.to_string());
-            tracing::warn!(file = %path.display(), reason, "read the .bak instead");
-            Ok(Some(value))
-        }
-        (None | Some(Err(_)), Some(reason)) | (Some(Err(reason)), None) => {
-            Err(ConfigFileError::Damaged {
-                path: path.to_owned(),
-                reason,
-            })
-        }
-        (None, None) => Ok(None),
+    let path = path.to_owned();
+    if let Err(reason) = file_checksum::verify(&bytes) {
+        return Err(ConfigFileError::Corrupted { path, reason });
     }
+    let value =
+        json::from_slice(&bytes).map_err(|reason| ConfigFileError::Invalid { path, reason });
+    value.map(Some)
 }
 
-/// Reads and parses one file. Returns `None` if it is missing or blank. The outer error is an I/O
-/// error, and the inner one a parse error.
-fn read_one<T: DeserializeOwned>(
-    path: &Path,
-) -> Result<Option<Result<T, json::JsonError>>, ConfigFileError> {
-    let text = if_exists(path, fs::read(path))?.filter(|text| !text.trim_ascii().is_empty());
-    Ok(text.map(|text| json::from_slice(&text)))
+/// Returns the content of a file, or `None` if the file is missing or blank.
+fn read_bytes(path: &Path) -> Result<Option<Vec<u8>>, ConfigFileError> {
+    Ok(if_exists(path, fs::read(path))?.filter(|text| !text.trim_ascii().is_empty()))
 }
 
-/// Computes a checksum of the JSON `object`, and inserts it as the object's first field. Apache's
-/// broker ignores this field, and drops the field when rewriting the file.
-pub fn with_checksum(object: &str) -> String {
-    let fields = object.strip_prefix('{').unwrap_or(object);
-    let checksum = crc32fast::hash(fields.as_bytes());
-    format!("{CHECKSUM_PREFIX}{checksum},{fields}")
-}
-
-/// Whether another program or a person wrote the file. This is the case if the file is valid JSON,
-/// but lacks a matching checksum from [`with_checksum`].
+/// Whether another program or a person wrote the file. This is the case if the file is valid JSON
+/// without a checksum.
 ///
 /// # Errors
 ///
 /// If the file exists but cannot be read.
 pub fn is_foreign(path: &Path) -> Result<bool, ConfigFileError> {
-    let Some(bytes) = if_exists(path, fs::read(path))? else {
-        return Ok(false);
-    };
+    let origin = read_bytes(path)?.and_then(|bytes| file_checksum::verify(&bytes).ok());
+    Ok(origin == Some(FileOrigin::Foreign))
+}
 
-    let text = String::from_utf8_lossy(&bytes);
-    let has_valid_checksum = text
-        .strip_prefix(CHECKSUM_PREFIX)
-        .and_then(|rest| rest.split_once(','))
-        .is_some_and(|(sum, fields)| sum.parse() == Ok(crc32fast::hash(fields.as_bytes())));
-    Ok(!has_valid_checksum && json::from_slice::<IgnoredAny>(text.as_bytes()).is_ok())
+/// Returns when `path` was last written, even if it has been set aside since. Returns `None` if
+/// there is no such file.
+pub(crate) fn modified_at(path: &Path) -> Result<Option<SystemTime>, ConfigFileError> {
+    let time_of =
+        |path: &Path| if_exists(path, fs::metadata(path).and_then(|data| data.modified()));
+    match time_of(path)? {
+        None => time_of(&path.with_added_extension(CORRUPTED_EXTENSION)),
+        time => Ok(time),
+    }
 }
 
 /// Converts the result of reading `path`, mapping "not found" to `None`.
-pub(crate) fn if_exists<T>(path: &Path, read: io::Result<T>) -> Result<Option<T>, ConfigFileError> {
+fn if_exists<T>(path: &Path, read: io::Result<T>) -> Result<Option<T>, ConfigFileError> {
     match read {
         Ok(value) => Ok(Some(value)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -131,8 +180,13 @@ pub fn write(disk: &dyn Disk, path: &Path, text: &str) -> io::Result<()> {
     let directory = path.parent().unwrap_or(Path::new("."));
     disk.create_dir_all(directory)?;
 
+    // An empty file must not replace the backup, which may be the only copy of the content.
+    let has_content = match disk.metadata(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => false,
+        metadata => metadata?.len() > 0,
+    };
     let backup = backup_path(path);
-    if disk.exists(path)? {
+    if has_content {
         // Link or copy the old file to the backup instead of renaming it, so that `path` exists
         // with complete content at all times.
         match disk.remove_file(&backup) {
@@ -171,8 +225,8 @@ fn backup_path(path: &Path) -> PathBuf {
     PathBuf::from(name)
 }
 
-/// Writes config files on a background thread. If several saves of a file are pending, only the
-/// newest content is written.
+/// Writes JSON files on a background thread, and adds a checksum to each. If several saves of a
+/// file are pending, only the newest content is written.
 #[derive(Debug)]
 pub struct ConfigFileWriter {
     shared: Arc<SharedConfigWriterState>,
@@ -400,7 +454,7 @@ impl SharedConfigWriterState {
                 FileContent::Ready(text) => text,
                 FileContent::Later(build_text) => build_text(),
             };
-            let result = write(&*self.disk, &path, &text);
+            let result = write(&*self.disk, &path, &file_checksum::add(&text));
             (text, result)
         });
         state.is_writing = false;
@@ -443,6 +497,7 @@ mod tests {
         );
 
         fs::write(&path, r#"{"offsetTable":{"a":"#).unwrap();
+        set_aside_if_corrupted(&store::RealDisk, &path, || Ok(false)).unwrap();
         assert_eq!(
             read::<TestTable>(&path).unwrap().unwrap()["offsetTable"]["a"],
             1
@@ -454,6 +509,7 @@ mod tests {
             1
         );
 
+        write(&store::RealDisk, &path, r#"{"offsetTable":{"a":3}}"#).unwrap();
         fs::remove_file(&path).unwrap();
         assert_eq!(
             read::<TestTable>(&path).unwrap().unwrap()["offsetTable"]["a"],
@@ -462,19 +518,21 @@ mod tests {
     }
 
     #[test]
-    fn a_file_and_bak_both_damaged_are_an_error_not_an_empty_table() {
+    fn a_corrupted_file_without_a_usable_bak_is_an_error_unless_the_log_replaces_it() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("x.json");
-        fs::write(&path, "{").unwrap();
-        assert!(matches!(
-            read::<TestTable>(&path),
-            Err(ConfigFileError::Damaged { .. })
-        ));
-        fs::write(directory.path().join("x.json.bak"), "{").unwrap();
-        assert!(matches!(
-            read::<TestTable>(&path),
-            Err(ConfigFileError::Damaged { .. })
-        ));
+        let set_aside =
+            |is_in_log| set_aside_if_corrupted(&store::RealDisk, &path, || Ok(is_in_log));
+        for version in [path.clone(), backup_path(&path)] {
+            fs::write(version, "{").unwrap();
+            for result in [set_aside(false), read::<TestTable>(&path).map(drop)] {
+                assert!(matches!(result, Err(ConfigFileError::Corrupted { .. })));
+            }
+        }
+
+        set_aside(true).unwrap();
+        assert!(read::<TestTable>(&path).unwrap().is_none());
+        assert!(modified_at(&path).unwrap().is_some());
     }
 
     #[test]
@@ -504,7 +562,7 @@ mod tests {
         assert!(save("3"));
         assert!(!save("4"));
         assert!(writer.flush());
-        assert_eq!(fs::read(&path).unwrap()[0], b'4');
+        assert_eq!(fs::read(&path).unwrap().last(), Some(&b'4'));
     }
 
     #[test]
@@ -516,7 +574,8 @@ mod tests {
             config_writer.save(path.clone(), format!("{{\"n\":{{\"n\":{n}}}}}"));
         }
         assert!(config_writer.flush());
-        assert_eq!(read::<TestTable>(&path).unwrap().unwrap()["n"]["n"], 99);
+        let saved = read::<serde_json::Value>(&path).unwrap().unwrap();
+        assert_eq!(saved["n"]["n"], 99);
         let blocked = directory.path().join("file");
         fs::write(&blocked, "x").unwrap();
         config_writer.save(blocked.join("b.json"), "{}".to_owned());

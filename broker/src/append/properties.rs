@@ -92,9 +92,9 @@ pub(crate) fn scan(bytes: &[u8]) -> ScannedProperties {
             let value_range = name_end + 1..entry_end;
             let value = &bytes[value_range.clone()];
             match &bytes[name_start..name_end] {
-                b"TAGS" => scanned.tags = value_range,
-                b"KEYS" => scanned.keys = value_range,
-                b"UNIQ_KEY" => scanned.unique_key = value_range,
+                b"TAGS" if !value.is_empty() => scanned.tags = value_range,
+                b"KEYS" if !value.is_empty() => scanned.keys = value_range,
+                b"UNIQ_KEY" if !value.is_empty() => scanned.unique_key = value_range,
                 b"WAIT" => scanned.skips_store_wait = value == b"false",
                 b"DELAY" => {
                     let level = std::str::from_utf8(value)

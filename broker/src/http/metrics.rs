@@ -262,6 +262,11 @@ fn add_corruption(page: &mut MetricsPage, broker: &BrokerState) {
         report.rebuilt_queue_entry_count,
     );
     page.counter(
+        "rocketmq_store_rebuilt_indexes",
+        "rebuilds of a corrupted key index, timer index or index of the light queues from the log",
+        report.rebuilt_index_count,
+    );
+    page.counter(
         "rocketmq_store_scrubbed_bytes",
         "bytes of the log that were verified in the background",
         report.scrubbed_bytes,

@@ -117,7 +117,7 @@ impl MessageQueryByTag<'_> {
         let count = unscanned.end - first_offset;
         let batch_len = usize::try_from(count).unwrap_or(0);
         let units =
-            store.query_consume_queue(self.topic, cursor.queue_id, first_offset, batch_len)?;
+            store.verified_queue_entries(self.topic, cursor.queue_id, first_offset, batch_len)?;
         unscanned.end = first_offset;
 
         let tag_hash = tags_code(self.tag);

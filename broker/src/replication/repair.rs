@@ -4,14 +4,17 @@
 //! Any member can ask any other, whatever their roles are. The request returns raw bytes, and the
 //! store of the member that asks verifies them.
 
+mod before_recovery;
+
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::node::role::ReplicaRole;
-use config::broker::BrokerRole;
+use broker_core::node::settings::BrokerSettings;
+use config::broker::{BrokerConfig, BrokerRole};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use protocol::{RemotingCommand, response_code};
@@ -21,6 +24,7 @@ use store::{CorruptedRange, LogCopy, MessageStore, RepairOutcome, RepairPlan, St
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until};
 
+pub(crate) use self::before_recovery::repair_before_recovery;
 use super::dledger::service::DLedgerHandle;
 use super::ha::registered_members;
 
@@ -33,6 +37,8 @@ const CONFIRM_OFFSET: &str = "confirmOffset";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause before the members are asked again about a range that is still corrupted.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// What a dledger member logs while it waits for a repair before it can start.
+const CANNOT_START: &str = "this member cannot start until another member provides an intact copy of a corrupted part of its log: start the other members, empty this member's store directory, or restart it with maxRepairWaitSeconds=0 to give that part up";
 
 /// How long the scrubber waits after the broker has started, so that it does not compete for the
 /// disk with reconnecting consumers.
@@ -53,7 +59,7 @@ pub(crate) fn read_log(broker: &Arc<BrokerState>, request: &RemotingCommand) -> 
     };
 
     // A broker of another group may have taken over the address of a member.
-    let group = group_name(broker);
+    let group = group_name(&broker.node.settings.raw_config);
     if request.ext("group") != Some(&group) {
         return refuse(format!("this broker belongs to {group}"));
     }
@@ -79,23 +85,101 @@ pub(crate) fn read_log(broker: &Arc<BrokerState>, request: &RemotingCommand) -> 
         .with_body(bytes)
 }
 
-fn group_name(broker: &BrokerState) -> String {
-    let config = &broker.node.settings.raw_config;
+fn group_name(config: &BrokerConfig) -> String {
     format!("{}/{}", config.broker_cluster_name, config.broker_name)
 }
 
-/// Makes the store's readers wait for repairs instead of skipping corrupted records. They wait
-/// forever unless a [`LogRepair`] with the same `has_new_range` runs.
-pub(crate) fn hold_reads(store: &MessageStore, has_new_range: &Arc<Notify>) {
-    let has_new_range = Arc::clone(has_new_range);
-    store.on_corruption(Box::new(move || has_new_range.notify_one()));
+/// Whether `maxRepairWaitSeconds` allows giving up a range of this age. A negative setting never
+/// does.
+fn has_waited_enough(config: &BrokerConfig, age: Duration) -> bool {
+    u64::try_from(config.max_repair_wait_seconds)
+        .is_ok_and(|seconds| age >= Duration::from_secs(seconds))
+}
+
+/// Guesses the main addresses of the members in `dLegerPeers`, which usually have the same main
+/// `port` as this broker. The name servers list no member while the group has no leader.
+fn guess_peer_addresses(settings: &BrokerSettings, port: u16) -> Vec<String> {
+    let Some(group) = &settings.dledger else {
+        return Vec::new();
+    };
+
+    let peers = group.peers.iter().filter(|(id, _)| **id != group.self_id);
+    let hosts = peers.filter_map(|(_, address)| Some(address.rsplit_once(':')?.0));
+    hosts.map(|host| format!("{host}:{port}")).collect()
+}
+
+/// Wakes the [`LogRepair`] when the store has found corruption.
+#[derive(Clone, Default)]
+pub(crate) struct RepairSignal(Arc<Notify>);
+
+impl RepairSignal {
+    /// Makes the store's readers wait for repairs instead of skipping corrupted records. They wait
+    /// forever unless a [`LogRepair`] with this signal runs.
+    pub(crate) fn hold_reads(&self, store: &MessageStore) {
+        let signal = Arc::clone(&self.0);
+        store.on_corruption(Box::new(move || signal.notify_one()));
+    }
+}
+
+/// Reads the logs of the other members of a group.
+struct LogCopyClient {
+    client: RemotingClient,
+    /// The result of [`group_name`].
+    group: String,
+}
+
+impl LogCopyClient {
+    /// Fetches the bytes of `plan` from a member. Returns `None` if the member does not provide
+    /// them, for example because it is down or is one of Apache's brokers.
+    async fn fetch_copy(&self, address: &str, plan: &RepairPlan) -> Option<LogCopy> {
+        let (wanted, confirm_offset) = self.fetch(address, plan.wanted.clone()).await?;
+        let (anchor, _) = self.fetch(address, plan.anchor.clone()).await?;
+        let (preceding, _) = self.fetch(address, plan.preceding.clone()).await?;
+        Some(LogCopy {
+            wanted,
+            anchor,
+            preceding,
+            confirm_offset,
+        })
+    }
+
+    /// Reads `range` from the log of the member at `address`. Returns the bytes, which may end
+    /// early, and the lowest confirm offset that the member has reported during the read.
+    async fn fetch(&self, address: &str, range: Range<u64>) -> Option<(Vec<u8>, u64)> {
+        let mut bytes = Vec::new();
+        let mut lowest_confirm_offset = u64::MAX;
+        let mut position = range.start;
+
+        while position < range.end {
+            let request = RemotingCommand::request(HA_READ_LOG)
+                .with_ext("group", self.group.clone())
+                .with_ext("from", position.to_string())
+                .with_ext("to", range.end.to_string());
+            let response = self
+                .client
+                .invoke_or_disconnect(address, request, REQUEST_TIMEOUT)
+                .await
+                .ok()
+                .filter(RemotingCommand::is_success)?;
+
+            let confirm_offset: u64 = response.ext(CONFIRM_OFFSET)?.parse().ok()?;
+            lowest_confirm_offset = lowest_confirm_offset.min(confirm_offset);
+            if response.body.is_empty() {
+                break;
+            }
+            bytes.extend_from_slice(&response.body);
+            position += response.body.len() as u64;
+        }
+        Some((bytes, lowest_confirm_offset))
+    }
 }
 
 /// Repairs the ranges that the store lists as corrupted.
 pub(crate) struct LogRepair {
     broker: Arc<BrokerState>,
-    client: RemotingClient,
-    pub(crate) has_new_range: Arc<Notify>,
+    client: LogCopyClient,
+    signal: RepairSignal,
+    has_logged_wait: Once,
 }
 
 /// The other members of the group.
@@ -108,20 +192,30 @@ struct OtherMembers {
 }
 
 impl LogRepair {
-    pub(crate) fn new(broker: &Arc<BrokerState>, has_new_range: Arc<Notify>) -> Self {
+    pub(crate) fn new(broker: &Arc<BrokerState>, signal: RepairSignal) -> Self {
         Self {
             broker: Arc::clone(broker),
-            client: broker.other_masters_client.clone(),
-            has_new_range,
+            client: LogCopyClient {
+                client: broker.other_masters_client.clone(),
+                group: group_name(&broker.node.settings.raw_config),
+            },
+            signal,
+            has_logged_wait: Once::new(),
         }
     }
 
     /// Repairs each corrupted range, or gives the range up as lost. Never returns.
     pub(crate) async fn run(&self, dledger: Option<&DLedgerHandle>) {
+        let store = &self.broker.store;
         loop {
-            let ranges = self.broker.store.corruption_report().awaiting_repair;
+            // Readers keep failing while the disk does, so do not examine each of their reads.
+            if store.has_failed_read() && !self.on_store(MessageStore::examine_failed_read).await {
+                sleep(RETRY_INTERVAL).await;
+            }
+
+            let ranges = store.corruption_report().awaiting_repair;
             if ranges.is_empty() {
-                self.has_new_range.notified().await;
+                self.signal.0.notified().await;
                 continue;
             }
 
@@ -130,47 +224,24 @@ impl LogRepair {
         }
     }
 
-    /// Returns once the headers of the Raft entries from `first_index` on are intact, or cannot be
-    /// repaired. A dledger member needs these headers to start. It has no Raft connections yet, so
-    /// it finds the other members through the name servers and `dLegerPeers`.
-    pub(crate) async fn repair_entry_headers_from(&self, first_index: u64) {
-        let are_headers_intact = move |store: &MessageStore| {
-            (first_index..=store.last_entry().index).all(|index| store.frame(index).is_ok())
-        };
-
-        let peer_addresses = self.guess_peer_addresses();
-        if peer_addresses.is_empty() || self.on_store(are_headers_intact).await {
-            return;
+    /// Tries once to repair the ranges that have kept a dledger member from starting. Returns false
+    /// if there are none. The member has no Raft connections yet, so it finds the other members
+    /// through the name servers and `dLegerPeers`.
+    pub(crate) async fn repair_before_joining(&self) -> bool {
+        let node = &self.broker.node;
+        let peer_addresses = guess_peer_addresses(&node.settings, node.listen_address().port());
+        let ranges = self.broker.store.corruption_report().awaiting_repair;
+        if ranges.is_empty() || peer_addresses.is_empty() {
+            return false;
         }
 
-        tracing::error!(
-            "this member cannot start until another member provides an intact copy of a corrupted part of its log: \
-             start the other members, or empty this member's store directory"
-        );
-        while !self.on_store(are_headers_intact).await {
-            let ranges = self.broker.store.corruption_report().awaiting_repair;
-            if ranges.is_empty() {
-                return;
-            }
-
-            let mut members = self.discover_other_members().await;
-            members.is_complete = false;
-            members.addresses.extend(peer_addresses.iter().cloned());
-            self.resolve_all(&ranges, &members).await;
-        }
-    }
-
-    /// Guesses the main addresses of the members in `dLegerPeers`, which usually have the same main
-    /// port as this broker. The name servers list no member while the group has no leader.
-    fn guess_peer_addresses(&self) -> Vec<String> {
-        let Some(group) = &self.broker.node.settings.dledger else {
-            return Vec::new();
-        };
-
-        let port = self.broker.node.listen_address().port();
-        let peers = group.peers.iter().filter(|(id, _)| **id != group.self_id);
-        let hosts = peers.filter_map(|(_, address)| Some(address.rsplit_once(':')?.0));
-        hosts.map(|host| format!("{host}:{port}")).collect()
+        self.has_logged_wait
+            .call_once(|| tracing::error!("{CANNOT_START}"));
+        let mut members = self.discover_other_members().await;
+        members.is_complete = false;
+        members.addresses.extend(peer_addresses);
+        self.resolve_all(&ranges, &members).await;
+        true
     }
 
     /// Tries to resolve each of the ranges. If none could be resolved, pauses before it returns.
@@ -188,7 +259,7 @@ impl LogRepair {
         }
 
         if !has_progressed {
-            let _ = tokio::time::timeout(RETRY_INTERVAL, self.has_new_range.notified()).await;
+            let _ = tokio::time::timeout(RETRY_INTERVAL, self.signal.0.notified()).await;
         }
     }
 
@@ -218,12 +289,12 @@ impl LogRepair {
         let mut copies: FuturesUnordered<_> = members
             .addresses
             .iter()
-            .map(|address| self.fetch_copy(address, &plan))
+            .map(|address| self.client.fetch_copy(address, &plan))
             .collect();
 
         // A member may still have an intact copy if it is missing from the list, or if asking it
-        // was inconclusive.
-        let mut may_have_copy = !members.is_complete;
+        // was inconclusive. So may this broker, if its disk becomes readable again.
+        let mut may_have_copy = !members.is_complete || plan.is_unreadable();
         while let Some(copy) = copies.next().await {
             let outcome = match copy {
                 Some(copy) => self.repair(&plan, copy).await?,
@@ -238,11 +309,8 @@ impl LogRepair {
         drop(copies);
 
         // No member has provided an intact copy. Give the range up, unless a member may still have
-        // one and `maxRepairWaitSeconds` has not passed. A negative setting waits forever.
-        let max_wait_seconds = self.broker.node.config().max_repair_wait_seconds;
-        let has_waited_enough = u64::try_from(max_wait_seconds)
-            .is_ok_and(|seconds| corrupted.age >= Duration::from_secs(seconds));
-        if may_have_copy && !has_waited_enough {
+        // one and `maxRepairWaitSeconds` has not passed.
+        if may_have_copy && !has_waited_enough(&self.broker.node.config(), corrupted.age) {
             return Ok(false);
         }
         self.on_store(move |store| store.give_up(&plan)).await?;
@@ -259,48 +327,6 @@ impl LogRepair {
         work: impl FnOnce(&MessageStore) -> T + Send + 'static,
     ) -> T {
         on_store(&self.broker.store, work).await
-    }
-
-    /// Fetches the bytes of `plan` from a member. Returns `None` if the member does not provide
-    /// them, for example because it is down or is one of Apache's brokers.
-    async fn fetch_copy(&self, address: &str, plan: &RepairPlan) -> Option<LogCopy> {
-        let (wanted, confirm_offset) = self.fetch(address, plan.wanted.clone()).await?;
-        let (anchor, _) = self.fetch(address, plan.anchor.clone()).await?;
-        Some(LogCopy {
-            wanted,
-            anchor,
-            confirm_offset,
-        })
-    }
-
-    /// Reads `range` from the log of the member at `address`. Returns the bytes, which may end
-    /// early, and the lowest confirm offset that the member has reported during the read.
-    async fn fetch(&self, address: &str, range: Range<u64>) -> Option<(Vec<u8>, u64)> {
-        let mut bytes = Vec::new();
-        let mut lowest_confirm_offset = u64::MAX;
-        let mut position = range.start;
-
-        while position < range.end {
-            let request = RemotingCommand::request(HA_READ_LOG)
-                .with_ext("group", group_name(&self.broker))
-                .with_ext("from", position.to_string())
-                .with_ext("to", range.end.to_string());
-            let response = self
-                .client
-                .invoke_or_disconnect(address, request, REQUEST_TIMEOUT)
-                .await
-                .ok()
-                .filter(RemotingCommand::is_success)?;
-
-            let confirm_offset: u64 = response.ext(CONFIRM_OFFSET)?.parse().ok()?;
-            lowest_confirm_offset = lowest_confirm_offset.min(confirm_offset);
-            if response.body.is_empty() {
-                break;
-            }
-            bytes.extend_from_slice(&response.body);
-            position += response.body.len() as u64;
-        }
-        Some((bytes, lowest_confirm_offset))
     }
 
     /// Finds the other members of the group. They are listed in the Raft membership or in the
@@ -430,9 +456,9 @@ pub(crate) async fn scrub(broker: &BrokerState) {
 }
 
 /// Runs `work` on a thread that may block.
-async fn on_store<T: Send + 'static>(
-    store: &Arc<MessageStore>,
-    work: impl FnOnce(&MessageStore) -> T + Send + 'static,
+async fn on_store<S: Send + Sync + 'static, T: Send + 'static>(
+    store: &Arc<S>,
+    work: impl FnOnce(&S) -> T + Send + 'static,
 ) -> T {
     let store = Arc::clone(store);
     match spawn_blocking(move || work(&store)).await {

@@ -5,6 +5,7 @@ pub(crate) mod frame;
 pub(crate) mod lmq;
 pub(crate) mod quarantine;
 pub(crate) mod record;
+pub(crate) mod repair;
 pub(crate) mod ring;
 #[cfg(test)]
 mod ring_tests;

@@ -32,6 +32,7 @@ use crate::fs::disk::{
     DirectoryUpdate, Disk, open_existing, open_read_only, write_all_at, zero_from,
 };
 
+mod checksums;
 mod files;
 mod light_files;
 mod load;
@@ -789,6 +790,8 @@ impl ConsumeQueueStore {
             }
         }
 
+        // Leftover checksums are harmless.
+        let _ = remove_directory(&*self.disk, &self.checksum_dir(topic));
         remove_directory(&*self.disk, &self.root.join(topic))
     }
 
@@ -856,7 +859,7 @@ fn list_subdirectories(disk: &dyn Disk, dir: &Path) -> Result<Vec<(String, PathB
     Ok(subdirectories)
 }
 
-fn remove_directory(disk: &dyn Disk, dir: &Path) -> Result<(), StoreError> {
+pub(crate) fn remove_directory(disk: &dyn Disk, dir: &Path) -> Result<(), StoreError> {
     match retry_on_shortage(|| disk.update_directory(DirectoryUpdate::RemoveDirAll(dir))) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => Err(StoreError::io("remove", dir, e)),
         _ => Ok(()),

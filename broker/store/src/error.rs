@@ -18,6 +18,9 @@ pub enum StoreError {
         #[source]
         source: io::Error,
     },
+    /// A query by key has reached its limit on reads without a result.
+    #[error("too many index entries have the hash slot of this key: give a shorter time range")]
+    QueryTooExpensive,
     /// A sync failed, so data that was written before it may be lost.
     #[error("sync {path}")]
     Sync {
@@ -91,7 +94,7 @@ impl StoreError {
     /// also lost data that was written earlier, the next sync reports that.
     pub(crate) fn is_device_error(&self) -> bool {
         match self {
-            Self::Io { source, .. } => Errno::from_io_error(source) == Some(Errno::IO),
+            Self::Io { source, .. } => is_device_error(source),
             Self::Read(_) => true,
             _ => false,
         }
@@ -102,6 +105,11 @@ impl StoreError {
     pub fn is_retryable(&self) -> bool {
         self.is_disk_full() || self.is_descriptor_shortage() || self.is_device_error()
     }
+}
+
+/// Whether an error is `EIO`.
+pub(crate) fn is_device_error(error: &io::Error) -> bool {
+    Errno::from_io_error(error) == Some(Errno::IO)
 }
 
 /// Returns an error and its causes as one line.
@@ -163,8 +171,9 @@ impl ReadErrorLogger {
 
     #[cold]
     pub(crate) fn of_index(&self, error: &StoreError) -> ReadError {
+        let is_fault = !matches!(error, StoreError::QueryTooExpensive);
         let error = error_chain(error);
-        if let Some(failures) = self.sample() {
+        if is_fault && let Some(failures) = self.sample() {
             tracing::error!(failures, error, "the index cannot be read");
         }
         ReadError(io::Error::other(error))

@@ -16,8 +16,11 @@
 //! yet. Such slots are repaired when the file is opened. Queries also search the entries that are
 //! not written yet, so a query finds every visible record.
 
+pub(crate) mod rebuild;
+
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
@@ -35,6 +38,12 @@ const ENTRY: usize = 20;
 /// Entries are numbered from 1, because 0 marks the end of a hash chain.
 const FIRST_ENTRY_NUMBER: i32 = 1;
 const PAGE: usize = 4096;
+/// A query reads this many neighbouring entries at once. However long a hash chain is, searching a
+/// file therefore takes at most one read for this many of its entries.
+const ENTRIES_PER_QUERY_READ: i32 = (PAGE / ENTRY) as i32;
+/// A query begins no further file after this many reads. That is about what a full file of the
+/// default size takes if all its entries are in one chain.
+const MAX_QUERY_READS: usize = 100_000;
 const SLOTS_PER_PAGE: u32 = (PAGE / 4) as u32;
 /// New entries are buffered in memory, and are written when the buffer reaches this many bytes.
 const ENTRY_BUFFER: usize = 1 << 20;
@@ -91,6 +100,12 @@ impl IndexHeader {
             next_entry_number: 1,
             ..*self
         }
+    }
+
+    /// Returns the time field of an entry whose record was stored at `store_timestamp`.
+    fn seconds_until(&self, store_timestamp: i64) -> i32 {
+        let seconds = store_timestamp.saturating_sub(self.begin_timestamp) / 1000;
+        seconds.clamp(0, i64::from(i32::MAX)) as i32
     }
 
     /// Whether the file has no entries.
@@ -318,8 +333,7 @@ impl IndexFile {
             self.header.begin_timestamp = store_timestamp;
         }
 
-        let time_diff_seconds = (store_timestamp.saturating_sub(self.header.begin_timestamp) / 1000)
-            .clamp(0, i64::from(i32::MAX)) as i32;
+        let time_diff_seconds = self.header.seconds_until(store_timestamp);
         self.unwritten_entries.extend_from_slice(
             &IndexEntry {
                 key_hash: hash,
@@ -433,7 +447,9 @@ impl IndexFile {
         Ok(())
     }
 
-    fn entry(&self, number: i32) -> io::Result<Option<IndexEntry>> {
+    /// Returns an entry for `search`. Chains lead to lower numbers, so the entries before a written
+    /// entry are read together with it.
+    fn entry(&self, number: i32, search: &mut IndexSearch) -> io::Result<Option<IndexEntry>> {
         if number >= self.first_unwritten_entry_number {
             let start = (number - self.first_unwritten_entry_number) as usize * ENTRY;
             return Ok(self
@@ -441,15 +457,21 @@ impl IndexFile {
                 .get(start..start + ENTRY)
                 .and_then(IndexEntry::decode));
         }
-        let mut bytes = [0; ENTRY];
-        let n = self
-            .disk
-            .read_at(&self.file, &mut bytes, self.layout.entry_at(number))?;
-        Ok(if n == ENTRY {
-            IndexEntry::decode(&bytes)
-        } else {
-            None
-        })
+
+        if !search.block_numbers.contains(&number) {
+            let first_number = (number - ENTRIES_PER_QUERY_READ + 1).max(FIRST_ENTRY_NUMBER);
+            let block = &mut search.block;
+            block.resize((number - first_number + 1) as usize * ENTRY, 0);
+            let position = self.layout.entry_at(first_number);
+            let read_len = self.disk.read_at(&self.file, block, position)?;
+            block.truncate(read_len);
+            search.block_numbers = first_number..number + 1;
+            search.read_count += 1;
+        }
+
+        let start = (number - search.block_numbers.start) as usize * ENTRY;
+        let bytes = search.block.get(start..start + ENTRY);
+        Ok(bytes.and_then(IndexEntry::decode))
     }
 
     /// Reads a slot without caching the slot's page. Use this for files that are no longer written.
@@ -485,8 +507,8 @@ impl IndexFile {
     }
 
     /// Follows a hash chain from the entry `entry_number` to older entries, and adds the log
-    /// positions of the matching records to `out`. Stops when `out` is full, or before the first
-    /// entry whose number is below `min_entry_number`.
+    /// positions of the matching records to `search`. Stops when the query has enough positions, or
+    /// before the first entry whose number is below `min_entry_number`.
     ///
     /// Returns the number of the entry at which the search can continue, or 0 at the chain's end.
     fn search_chain(
@@ -494,7 +516,7 @@ impl IndexFile {
         mut entry_number: i32,
         min_entry_number: i32,
         query: &IndexQuery,
-        out: &mut Vec<u64>,
+        search: &mut IndexSearch,
     ) -> io::Result<i32> {
         let IndexQuery {
             hash,
@@ -504,8 +526,11 @@ impl IndexFile {
             position_limit,
         } = *query;
 
-        while entry_number >= min_entry_number && out.len() < max_count {
-            let Some(entry) = self.entry(entry_number)? else {
+        // The block may be from another file.
+        search.block_numbers = 0..0;
+
+        while entry_number >= min_entry_number && search.positions.len() < max_count {
+            let Some(entry) = self.entry(entry_number, search)? else {
                 return Ok(0);
             };
 
@@ -517,8 +542,10 @@ impl IndexFile {
                 earliest_ms.saturating_add(999) >= begin_ms && earliest_ms <= end_ms;
             if entry.key_hash == hash && entry.phy_offset >= 0 && is_in_time_range {
                 let phy_offset = entry.phy_offset as u64;
-                if phy_offset < position_limit && !out.contains(&phy_offset) {
-                    out.push(phy_offset);
+                // The entries of one record follow each other, so search from the end.
+                let mut found_positions = search.positions.iter().rev();
+                if phy_offset < position_limit && !found_positions.any(|&p| p == phy_offset) {
+                    search.positions.push(phy_offset);
                 }
             }
 
@@ -657,6 +684,18 @@ struct IndexQuery {
     begin_ms: i64,
     end_ms: i64,
     position_limit: u64,
+}
+
+/// The progress of one query.
+#[derive(Default)]
+struct IndexSearch {
+    /// The log positions that were found, newest first.
+    positions: Vec<u64>,
+    /// The entries that were read last.
+    block: Vec<u8>,
+    /// The numbers of the entries in `block`.
+    block_numbers: Range<i32>,
+    read_count: usize,
 }
 
 #[derive(Clone, Copy)]
@@ -976,8 +1015,6 @@ impl IndexService {
         end_ms: i64,
         position_limit: u64,
     ) -> Result<Vec<u64>, StoreError> {
-        let is_relevant =
-            |file: &IndexFile| !file.header.is_empty() && file.header.overlaps(begin_ms, end_ms);
         let query = IndexQuery {
             hash,
             max_count,
@@ -985,15 +1022,27 @@ impl IndexService {
             end_ms,
             position_limit,
         };
+        self.query_within(query, MAX_QUERY_READS)
+    }
+
+    /// Runs `query`, but begins no further file after `max_reads` reads. The result then has only
+    /// the newest positions, and is an error if there are none.
+    fn query_within(&self, query: IndexQuery, max_reads: usize) -> Result<Vec<u64>, StoreError> {
+        let is_relevant = |file: &IndexFile| {
+            let header = &file.header;
+            !header.is_empty()
+                && header.overlaps(query.begin_ms, query.end_ms)
+                && (header.begin_phy_offset.max(0) as u64) < query.position_limit
+        };
         let chain_head = |file: &IndexFile| {
-            file.chain_head(hash)
+            file.chain_head(query.hash)
                 .map_err(|e| StoreError::io("read", &file.path, e))
         };
-        let search = |file: &IndexFile, first_entry, min_entry, positions: &mut Vec<u64>| {
-            file.search_chain(first_entry, min_entry, &query, positions)
+        let search = |file: &IndexFile, first_entry, min_entry, progress: &mut IndexSearch| {
+            file.search_chain(first_entry, min_entry, &query, progress)
                 .map_err(|e| StoreError::io("read", &file.path, e))
         };
-        let mut positions = Vec::new();
+        let mut progress = IndexSearch::default();
 
         // The entries with one hash form a *chain*, from the newest entry (its head) to the oldest.
         // The newest file is *active*, and its newest entries may be only in memory.
@@ -1006,7 +1055,7 @@ impl IndexService {
         let mut rest_of_active_file = None;
         if let Some(active) = files.active.as_ref().filter(|f| is_relevant(f)) {
             let first_unwritten = active.first_unwritten_entry_number;
-            let next_entry = search(active, chain_head(active)?, first_unwritten, &mut positions)?;
+            let next_entry = search(active, chain_head(active)?, first_unwritten, &mut progress)?;
             rest_of_active_file = Some((active.written_entries(), next_entry));
         }
 
@@ -1018,15 +1067,19 @@ impl IndexService {
         // Without the lock, search the written entries: first the rest of the active file, and then
         // the sealed files, newest first.
         if let Some((file, next_entry)) = rest_of_active_file {
-            search(&file, next_entry, FIRST_ENTRY_NUMBER, &mut positions)?;
+            search(&file, next_entry, FIRST_ENTRY_NUMBER, &mut progress)?;
         }
         for file in &sealed {
-            if positions.len() >= max_count {
+            let is_exhausted = progress.read_count >= max_reads;
+            if is_exhausted && progress.positions.is_empty() {
+                return Err(StoreError::QueryTooExpensive);
+            }
+            if is_exhausted || progress.positions.len() >= query.max_count {
                 break;
             }
-            search(file, chain_head(file)?, FIRST_ENTRY_NUMBER, &mut positions)?;
+            search(file, chain_head(file)?, FIRST_ENTRY_NUMBER, &mut progress)?;
         }
-        Ok(positions)
+        Ok(progress.positions)
     }
 
     /// Removes the index entries of all records at or past the log position `position`, because the
@@ -1197,13 +1250,14 @@ fn open_index_files(
             Ok(Some(file)) => files.push(file),
             // The file's size does not match `layout`.
             Ok(None) => {}
-            // Remove a damaged file. Its entries are rebuilt from the log.
-            Err(StoreError::Damaged(text)) => {
+            // Remove a damaged or unreadable file. Its entries are rebuilt from the log.
+            Err(error) if matches!(error, StoreError::Damaged(_)) || error.is_device_error() => {
+                let text = crate::error::error_chain(&error);
                 tracing::warn!(text, "the file is removed");
                 disk.remove_file(&path)
                     .map_err(|e| StoreError::io("remove", path, e))?;
             }
-            Err(e) => return Err(e),
+            Err(error) => return Err(error),
         }
     }
     Ok(files)
@@ -1382,7 +1436,52 @@ mod tests {
 
         disk.index.set(Arc::downgrade(&index)).unwrap();
         assert_eq!(find(&index, "k", 0, 0), Vec::from_iter((0..30).rev()));
-        assert_eq!(disk.unlocked_read_count.load(Ordering::Relaxed), 20);
+        assert_eq!(disk.unlocked_read_count.load(Ordering::Relaxed), 1);
+    }
+
+    #[test]
+    fn a_query_reads_long_chains_in_blocks_and_limits_its_reads() {
+        let dir = tempfile::tempdir().unwrap();
+        let index = IndexService::open(
+            dir.path().to_owned(),
+            10,
+            1_001,
+            Arc::new(RealDisk),
+            Arc::new(SystemClock),
+            IndexShutdownKind::Clean,
+        )
+        .unwrap();
+
+        // Three files with 1,000 entries each, all in one chain. The time grows by 1 s per entry.
+        (0..3_000).for_each(|position| put(&index, "k", position, position as i64 * 1_000));
+        index.catch_up().unwrap();
+        index.write().unwrap();
+        let query = |hash, max_count, position_limit, max_reads| {
+            let query = IndexQuery {
+                hash,
+                max_count,
+                begin_ms: 0,
+                end_ms: i64::MAX,
+                position_limit,
+            };
+            index.query_within(query, max_reads)
+        };
+
+        // Each file takes five reads.
+        let hash = index_hash(java_hash(0, "t#"), "k");
+        let newest_first = |positions: Range<u64>| Vec::from_iter(positions.rev());
+        let all_positions = query(hash, 3_000, u64::MAX, 11).unwrap();
+        assert_eq!(all_positions, newest_first(0..3_000));
+        let newest_positions = query(hash, 3_000, u64::MAX, 10).unwrap();
+        assert_eq!(newest_positions, newest_first(1_000..3_000));
+
+        // A later page skips the files that it has left behind.
+        assert_eq!(query(hash, 64, 3, 1).unwrap(), [2, 1, 0]);
+
+        // A query that has given up does not claim that there is no such message.
+        let hash_of_same_slot = hash % 10;
+        let result = query(hash_of_same_slot, 64, u64::MAX, 10);
+        assert!(matches!(result, Err(StoreError::QueryTooExpensive)));
     }
 
     #[test]

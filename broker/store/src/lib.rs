@@ -55,6 +55,7 @@ pub use commit_log::corruption::{CorruptedRange, CorruptionListener, CorruptionR
 pub use commit_log::frame::{FRAME_HEADER, RaftEntryId, RaftFrameAppendHook, RaftFrameHeader};
 pub use commit_log::lmq::{LIGHT_QUEUE_PREFIX, STATE_TOPIC, is_light_queue, light_queues};
 pub use commit_log::quarantine::create_log_copy;
+pub use commit_log::repair::{LogCopy, RepairOutcome, RepairPlan};
 pub use commit_log::verify::{CorruptedRecords, ReadAt, verify_log};
 pub use config::{FlushDiskType, RaftLogOpenState, StoreConfig};
 pub use consume_queue::light::LightQueueOffsetSummary;
@@ -86,8 +87,8 @@ pub use store::get::{
     PropertyFilter,
 };
 pub use store::light_queues::PendingLightQueueRemoval;
-pub use store::repair::{LogCopy, RepairOutcome, RepairPlan};
 pub use store::stall::LogProgress;
+pub use store::stopped_log::StoppedLog;
 pub use store::{
     BoundaryType, CommitLogWatermarks, ConfirmMode, LastShutdown, LogDeletionGuard,
     MAX_UNDISPATCHED, MessageArrivalListener, MessageStore, QueryMessageResult, StoreStats,
@@ -95,8 +96,8 @@ pub use store::{
 };
 pub use sync::waiters::CommitLogOffsetWaiters;
 pub use timer::{
-    ApacheTimerWheelFiles, TIMER_DEL_UNIQKEY, TIMER_OUT_MS, TIMER_ROLL_TIMES, TIMER_ROLLED_FROM,
-    TIMER_TOPIC, TimerCheckpoint, TimerClockRollbackHistory, TimerDeliveryProgress, TimerHandOver,
-    TimerIndex, TimerIndexEntry, TimerProgressFiles, TimerRecordKind, synced_timer_progress,
-    timer_dir,
+    ApacheTimerWheelFiles, PERIOD_MS as TIMER_PERIOD_MS, TIMER_DEL_UNIQKEY, TIMER_OUT_MS,
+    TIMER_ROLL_TIMES, TIMER_ROLLED_FROM, TIMER_TOPIC, TimerCheckpoint, TimerClockRollbackHistory,
+    TimerDeliveryProgress, TimerHandOver, TimerIndex, TimerIndexEntry, TimerIndexSummary,
+    TimerProgressFiles, TimerRecordKind, synced_timer_progress, timer_dir,
 };

@@ -481,7 +481,7 @@ pub(crate) fn recover(
         config,
     };
     if log.last_end() == 0 {
-        return recovery.reset_for_empty_log();
+        return recovery.reset_for_empty_log(previous_stop);
     }
 
     // Invalid bytes normally mark the end of the log. But invalid bytes before a position that the
@@ -588,7 +588,10 @@ impl Recovery<'_> {
     }
 
     /// Recovers a store whose log has no content: queues and index must be empty, too.
-    fn reset_for_empty_log(&self) -> Result<StoreRecoveryResult, StoreError> {
+    fn reset_for_empty_log(
+        &self,
+        previous_stop: PreviousStop,
+    ) -> Result<StoreRecoveryResult, StoreError> {
         let end_phy_offset = self.log.min_offset();
         self.clear_queues_and_index()?;
         self.queues.set_obsolete_from(end_phy_offset);
@@ -604,7 +607,8 @@ impl Recovery<'_> {
             was_recovery_checkpoint_valid: false,
             is_queue_timestamp_stale: false,
             was_log_replaced: false,
-            has_lost_synced_records: false,
+            has_lost_synced_records: previous_stop.has_lost_records
+                || previous_stop.durable_end > end_phy_offset,
         })
     }
 
@@ -787,7 +791,7 @@ impl Recovery<'_> {
         let mut record_count = 0u64;
 
         let no_end_limit = u64::MAX;
-        let scan_end = scan(
+        let mut scan_end = scan(
             self.log,
             plan.queue_start,
             no_end_limit,
@@ -808,6 +812,12 @@ impl Recovery<'_> {
                 self.replay_record(plan, position, record)
             },
         )?;
+
+        // Missing files belong to the log only if a record follows them. Otherwise nothing shows
+        // where the log ended, nor which copy of these files would continue it.
+        while scan_end > log_start && self.log.is_lost(scan_end - 1) {
+            scan_end -= self.log.segment_size();
+        }
 
         let has_lost_synced_records = previous_stop.has_synced_records_after(self.log, scan_end)?;
         if has_lost_synced_records {

@@ -35,6 +35,7 @@
 //!    compacted. Appends update this data.
 //!
 //! The store's other mutexes are leaves: none of the six locks is taken while one of them is held.
+//! The exception is the rebuild of an index, whose own two mutexes come before all six.
 //!
 //! ## Who changes which position
 //!
@@ -111,10 +112,13 @@ pub(crate) mod filter_budget;
 pub(crate) mod get;
 pub(crate) mod light_queues;
 mod query;
-pub(crate) mod repair;
+mod rebuild;
+mod repair;
 mod retention;
 mod scrub;
 pub(crate) mod stall;
+pub(crate) mod stopped_log;
+mod verified_units;
 
 mod append;
 mod open;
@@ -493,6 +497,7 @@ pub struct MessageStore {
     since_last_flush: Mutex<Stopwatch>,
     pub(crate) cold_read_buffers: ColdReadBufferPool,
     pub(crate) filter_throttle: FilterThrottle,
+    index_rebuilds: rebuild::IndexRebuilds,
     pub(crate) counters: StoreCounters,
     pub(crate) usable_ram_bytes: u64,
     boot_timestamp: i64,
@@ -703,6 +708,7 @@ impl MessageStore {
             since_last_flush: Mutex::new(Stopwatch::start()),
             cold_read_buffers: ColdReadBufferPool::default(),
             filter_throttle: FilterThrottle::default(),
+            index_rebuilds: rebuild::IndexRebuilds::default(),
             counters: StoreCounters::default(),
             usable_ram_bytes,
             boot_timestamp,

@@ -2,13 +2,18 @@
 //! index maps that time to the message's position in the log.
 //!
 //! The messages themselves are records of [`TIMER_TOPIC`]. The index has a file for each period of
-//! about 17 minutes, with one entry (a *unit*) of 32 bytes for each message. Only the file of the
+//! about 17 minutes, with one entry (a *unit*) of 40 bytes for each message. Only the file of the
 //! current period is in memory, so only the disk limits the number of waiting messages. The broker
 //! does not have to read the log at startup.
 //!
 //! Units are only ever appended to a file. After a crash, or when a slave is promoted, the records
 //! after the last [`TimerDeliveryProgress`] are added to the index again. The index therefore
 //! ignores duplicate units. This module never reads a clock.
+//!
+//! A power cut can damage the units that were not synced yet, so a damaged unit alone does not
+//! prove corruption. Instead, the index counts its intact units, and each saved progress includes a
+//! [`TimerIndexSummary`]. If a file turns out to lack a unit that was counted, the index [is
+//! corrupted](TimerIndex::is_corrupted), and its owner rebuilds it from the timer topic.
 //!
 //! Apache's broker has the same information in `timerwheel`, `timerlog/` and `config/timercheck`:
 //! see [`upstream`].
@@ -19,6 +24,7 @@ mod progress;
 mod tests;
 mod upstream;
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
 use std::ops::Range;
@@ -28,7 +34,8 @@ use std::sync::Arc;
 pub use checkpoint::TimerCheckpoint;
 pub(crate) use progress::discard_unsynced_progress;
 pub use progress::{
-    TimerClockRollbackHistory, TimerDeliveryProgress, TimerProgressFiles, synced_timer_progress,
+    TimerClockRollbackHistory, TimerDeliveryProgress, TimerIndexSummary, TimerProgressFiles,
+    synced_timer_progress,
 };
 pub use upstream::{ApacheTimerWheelFiles, TimerWheelExportParams as TimerHandOver};
 
@@ -52,11 +59,11 @@ pub const TIMER_ROLL_TIMES: &str = "TIMER_ROLL_TIMES";
 pub const TIMER_ROLLED_FROM: &str = "TIMER_ROLLED_FROM";
 
 /// The length of the time period that one index file covers, in ms.
-const PERIOD_MS: i64 = 1 << 20;
+pub const PERIOD_MS: i64 = 1 << 20;
 /// The size of a unit (an index entry) in bytes. Its fields and their sizes are: due time (8),
-/// position in the log (8), size of the record (4), Java hash of the real topic (4), kind (4), CRC
-/// of the rest (4).
-const ENTRY_BYTES: usize = 32;
+/// position in the log (8), size of the record (4), Java hash of the real topic (4), kind (4),
+/// serial number (8), CRC of the rest (4).
+const ENTRY_BYTES: usize = 40;
 /// The maximum number of units (index entries) that are read from a file at once.
 const ENTRIES_PER_READ: usize = 8 << 10;
 
@@ -117,31 +124,33 @@ pub struct TimerIndexEntry {
 }
 
 impl TimerIndexEntry {
-    fn encode(&self) -> [u8; ENTRY_BYTES] {
+    fn encode(&self, serial: u64) -> [u8; ENTRY_BYTES] {
         let mut bytes = [0; ENTRY_BYTES];
         bytes[..8].copy_from_slice(&self.due_ms.to_be_bytes());
         bytes[8..16].copy_from_slice(&self.phy_offset.to_be_bytes());
         bytes[16..20].copy_from_slice(&self.size.to_be_bytes());
         bytes[20..24].copy_from_slice(&self.topic_hash.to_be_bytes());
         bytes[24..28].copy_from_slice(&u32::from(self.kind.number()).to_be_bytes());
-        let crc = crc32fast::hash(&bytes[..28]);
-        bytes[28..].copy_from_slice(&crc.to_be_bytes());
+        bytes[28..36].copy_from_slice(&serial.to_be_bytes());
+        let crc = crc32fast::hash(&bytes[..36]);
+        bytes[36..].copy_from_slice(&crc.to_be_bytes());
         bytes
     }
 
-    /// Decodes an index entry. Returns `None` if the entry was damaged by a power cut.
-    fn decode(bytes: &[u8]) -> Option<Self> {
+    /// Decodes an index entry and its serial number. Returns `None` if the entry is damaged.
+    fn decode(bytes: &[u8]) -> Option<(Self, u64)> {
         let (fields, crc) = bytes.split_last_chunk::<4>()?;
         if crc32fast::hash(fields).to_be_bytes() != *crc {
             return None;
         }
-        Some(Self {
+        let entry = Self {
             due_ms: i64_at(fields, 0)?,
             phy_offset: i64_at(fields, 8)? as u64,
             size: i32_at(fields, 16)? as u32,
             topic_hash: i32_at(fields, 20)?,
             kind: TimerRecordKind::from_number(i32_at(fields, 24)? as u32 as u64)?,
-        })
+        };
+        Some((entry, i64_at(fields, 28)? as u64))
     }
 
     /// Creates the index entries for a record of the timer topic. Returns `None` if `bytes` are not
@@ -231,7 +240,9 @@ impl CompactTimerIndexEntry {
 /// An in-memory summary of the index file of one period.
 #[derive(Default)]
 struct TimerIndexPeriodFile {
+    /// The number of entries in the file, including those that a power cut has damaged.
     entry_count: u64,
+    intact_count: u64,
     /// Whether the file must be synced.
     needs_fsync: bool,
     /// Whether the last sync of the file has failed.
@@ -282,6 +293,11 @@ pub struct TimerIndex {
     delivered_until_ms: i64,
     /// The entry with the highest log position. It is kept even after its index file is deleted.
     last_appended_entry: Option<TimerIndexEntry>,
+    /// The serial number that the next entry gets.
+    next_serial: u64,
+    /// The number of intact entries in all files.
+    intact_count: u64,
+    is_corrupted: Cell<bool>,
 }
 
 /// Updates `newest` to `unit` if the record of `unit` comes later in the log than the record of
@@ -300,10 +316,19 @@ impl TimerIndex {
     /// Messages that are due before `delivered_until_ms` have already been delivered. Files that
     /// contain only such messages are deleted.
     ///
+    /// `expected` is the [summary](Self::summary) that was saved with that time. If the files do
+    /// not match it, the index [is corrupted](Self::is_corrupted). The default summary expects
+    /// nothing.
+    ///
     /// # Errors
     ///
     /// If the directory cannot be created, read or cleaned up.
-    pub fn open(disk: Arc<dyn Disk>, dir: PathBuf, delivered_until_ms: i64) -> io::Result<Self> {
+    pub fn open(
+        disk: Arc<dyn Disk>,
+        dir: PathBuf,
+        delivered_until_ms: i64,
+        expected: TimerIndexSummary,
+    ) -> io::Result<Self> {
         disk.create_dir_all(&dir)?;
         let mut index = Self {
             files_by_period_start_ms: BTreeMap::new(),
@@ -311,11 +336,16 @@ impl TimerIndex {
             loaded_until_ms: i64::MIN,
             delivered_until_ms,
             last_appended_entry: None,
+            next_serial: expected.next_serial,
+            intact_count: 0,
+            is_corrupted: Cell::new(false),
             disk,
             dir,
         };
 
         let mut newest_of_all_files = None;
+        let mut next_serial = expected.next_serial;
+        let mut summarized_count = 0;
         for file_number in numbered_files(&*index.disk, &index.dir)? {
             // Each file covers one period of due times, and is named after the start of that
             // period. Ignore a file whose number is not the start of a period.
@@ -336,20 +366,74 @@ impl TimerIndex {
                 needs_fsync: true,
                 ..TimerIndexPeriodFile::default()
             };
-            index.visit_file_entries(period_start, period_file.entry_count, |entry| {
+            let result = index.read_file(period_start, period_file.entry_count, |entry, serial| {
+                summarized_count += u64::from(serial < expected.next_serial);
+                next_serial = next_serial.max(serial.saturating_add(1));
+                period_file.intact_count += 1;
+
                 keep_newest(&mut newest_of_all_files, &entry);
                 keep_newest(&mut period_file.newest, &entry);
                 if entry.due_ms >= delivered_until_ms {
                     period_file.adjust_pending_count(entry.topic_hash, entry.kind.pending_delta());
                 }
-            })?;
+            });
+            // An unreadable file must be listed too, so that the rebuild deletes it.
+            if !index.is_corrupted() {
+                result?;
+            }
+
+            index.intact_count += period_file.intact_count;
             index
                 .files_by_period_start_ms
                 .insert(period_start, period_file);
         }
 
+        if summarized_count != expected.entry_count {
+            index.mark_corrupted(&index.dir, &"the files do not match the saved progress");
+        }
         index.last_appended_entry = newest_of_all_files;
+        index.next_serial = next_serial;
         Ok(index)
+    }
+
+    /// Describes the entries that [`Self::open`] must find if it is called with
+    /// `delivered_until_ms`. No files match the summary of a corrupted index.
+    pub fn summary(&self, delivered_until_ms: i64) -> TimerIndexSummary {
+        let delivered_count: u64 = self
+            .files_by_period_start_ms
+            .iter()
+            .take_while(|(start, _)| start.saturating_add(PERIOD_MS) <= delivered_until_ms)
+            .map(|(_, period_file)| period_file.intact_count)
+            .sum();
+        let entry_count = if self.is_corrupted() {
+            u64::MAX
+        } else {
+            self.intact_count - delivered_count
+        };
+        TimerIndexSummary {
+            next_serial: self.next_serial,
+            entry_count,
+        }
+    }
+
+    /// Whether the index has lost entries. Reading from the index then fails, until it is
+    /// [cleared](Self::clear).
+    pub fn is_corrupted(&self) -> bool {
+        self.is_corrupted.get()
+    }
+
+    fn mark_corrupted(&self, path: &Path, reason: &dyn std::fmt::Display) {
+        if !self.is_corrupted.replace(true) {
+            tracing::error!(path = %path.display(), %reason, "the timer index is corrupted");
+        }
+    }
+
+    fn ensure_intact(&self) -> io::Result<()> {
+        if self.is_corrupted() {
+            let text = "it is corrupted, and awaits its rebuild";
+            return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+        }
+        Ok(())
     }
 
     /// Returns the entry with the highest log position. If this entry's record lies before the end
@@ -372,15 +456,16 @@ impl TimerIndex {
         self.loaded_entries_by_due_ms.clear();
         self.last_appended_entry = None;
         self.loaded_until_ms = i64::MIN;
+        self.is_corrupted.set(false);
         Ok(())
     }
 
     /// Deletes the index file of the period that begins at `period_start`.
     fn remove_period(&mut self, period_start: i64) -> io::Result<()> {
-        match self.disk.remove_file(&self.path(period_start)) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
-            _ => self.files_by_period_start_ms.remove(&period_start),
-        };
+        self.disk.remove_file_if_exists(&self.path(period_start))?;
+        if let Some(period_file) = self.files_by_period_start_ms.remove(&period_start) {
+            self.intact_count -= period_file.intact_count;
+        }
         Ok(())
     }
 
@@ -388,51 +473,64 @@ impl TimerIndex {
         self.dir.join(file_name(period_start.unsigned_abs()))
     }
 
-    /// Reads the first `entry_count` entries of an index file, and calls `visit` with each intact
-    /// entry. Damaged entries are skipped. The file is the one for the period of due times that
-    /// begins at `period_start`.
+    /// Calls `visit` with each intact entry of the index file for the period that begins at
+    /// `period_start`. Fails if the file has lost an entry.
     fn visit_file_entries(
         &self,
         period_start: i64,
-        entry_count: u64,
         mut visit: impl FnMut(TimerIndexEntry),
     ) -> io::Result<()> {
-        let path = self.path(period_start);
-        let file = match open_read_only(&*self.disk, &path) {
-            Ok(file) => file,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
-            Err(e) => return Err(e),
+        let Some(period_file) = self.files_by_period_start_ms.get(&period_start) else {
+            return Ok(());
         };
+
+        let mut intact_count = 0;
+        self.read_file(period_start, period_file.entry_count, |entry, _| {
+            intact_count += 1;
+            visit(entry);
+        })?;
+        if intact_count < period_file.intact_count {
+            self.mark_corrupted(&self.path(period_start), &"entries are damaged or missing");
+        }
+        self.ensure_intact()
+    }
+
+    /// Reads the first `entry_count` entries of an index file, and calls `visit` with each intact
+    /// entry and its serial number. A missing or unreadable file makes the index corrupted.
+    fn read_file(
+        &self,
+        period_start: i64,
+        entry_count: u64,
+        mut visit: impl FnMut(TimerIndexEntry, u64),
+    ) -> io::Result<()> {
+        let path = self.path(period_start);
+        let on_error = |error: &io::Error| {
+            if !runtime::descriptors::is_shortage(error) {
+                self.mark_corrupted(&path, error);
+            }
+        };
+        let file = open_read_only(&*self.disk, &path).inspect_err(on_error)?;
 
         let mut buffer = vec![0; ENTRY_BYTES * ENTRIES_PER_READ.min(entry_count as usize)];
         let mut next_entry = 0;
-        let mut damaged_count = 0;
         while next_entry < entry_count {
             let wanted_len =
                 ENTRY_BYTES * ENTRIES_PER_READ.min((entry_count - next_entry) as usize);
-            let read_len = self.disk.read_at(
-                &file,
-                &mut buffer[..wanted_len],
-                next_entry * ENTRY_BYTES as u64,
-            )?;
+            let position = next_entry * ENTRY_BYTES as u64;
+            let read_len = self
+                .disk
+                .read_at(&file, &mut buffer[..wanted_len], position)
+                .inspect_err(on_error)?;
             if read_len < ENTRY_BYTES {
                 break;
             }
 
             for bytes in buffer[..read_len].as_chunks::<ENTRY_BYTES>().0 {
-                match TimerIndexEntry::decode(bytes) {
-                    Some(entry) => visit(entry),
-                    None => damaged_count += 1,
+                if let Some((entry, serial)) = TimerIndexEntry::decode(bytes) {
+                    visit(entry, serial);
                 }
             }
             next_entry += (read_len / ENTRY_BYTES) as u64;
-        }
-
-        if damaged_count > 0 {
-            // No repair is needed here. After a crash, the broker indexes again all records that it
-            // had stored since it last synced its delivery progress. That restores the damaged
-            // entries.
-            tracing::warn!(path = %path.display(), damaged = damaged_count, "units of the timer index were not on disk");
         }
         Ok(())
     }
@@ -469,7 +567,10 @@ impl TimerIndex {
     ) -> io::Result<()> {
         // Write directly after the last complete entry. This overwrites an incomplete entry at the
         // end of the file.
-        let bytes: Vec<u8> = entries.iter().flat_map(|entry| entry.encode()).collect();
+        let bytes: Vec<u8> = (0..)
+            .zip(entries)
+            .flat_map(|(number, entry)| entry.encode(self.next_serial.saturating_add(number)))
+            .collect();
         let stored_count = self
             .files_by_period_start_ms
             .get(&period_start)
@@ -487,7 +588,11 @@ impl TimerIndex {
             .files_by_period_start_ms
             .entry(period_start)
             .or_default();
-        period_file.entry_count += entries.len() as u64;
+        let added_count = entries.len() as u64;
+        self.next_serial = self.next_serial.saturating_add(added_count);
+        self.intact_count += added_count;
+        period_file.entry_count += added_count;
+        period_file.intact_count += added_count;
         period_file.needs_fsync = true;
 
         for &entry in entries {
@@ -539,7 +644,6 @@ impl TimerIndex {
         // The previous call may have cached the entries that it read from the file. Take that cache
         // before the early returns below, because it serves only the directly following call.
         let cache = period_file.duplicate_check_cache.take();
-        let entry_count = period_file.entry_count;
 
         // There can be duplicates only if the file has an entry at or after `first_position`.
         let Some(newest_stored) = period_file.newest else {
@@ -553,7 +657,7 @@ impl TimerIndex {
         // the cache does not reach back to `first_position`.
         let mut stored_entries = match cache {
             Some(cache) if cache.from_phy_offset <= first_position => cache.stored_entries,
-            _ => self.read_possible_duplicates(period_start, entry_count, first_position)?,
+            _ => self.read_possible_duplicates(period_start, first_position)?,
         };
         new_entries.retain(|entry| {
             let is_duplicate = stored_entries.remove(*entry);
@@ -579,11 +683,10 @@ impl TimerIndex {
     fn read_possible_duplicates(
         &self,
         period_start: i64,
-        entry_count: u64,
         first_position: u64,
     ) -> io::Result<HashSet<TimerIndexEntry>> {
         let mut entries = HashSet::new();
-        self.visit_file_entries(period_start, entry_count, |entry| {
+        self.visit_file_entries(period_start, |entry| {
             if entry.phy_offset >= first_position || entry.kind == TimerRecordKind::Replaced {
                 entries.insert(entry);
             }
@@ -605,7 +708,13 @@ impl TimerIndex {
             .collect();
 
         for period_start in &dirty_periods {
-            self.sync_period(*period_start)?;
+            let result = self.sync_period(*period_start);
+            if let Err(error) = &result
+                && error.kind() == io::ErrorKind::NotFound
+            {
+                self.mark_corrupted(&self.path(*period_start), error);
+            }
+            result?;
         }
         if !dirty_periods.is_empty() {
             self.disk
@@ -663,6 +772,7 @@ impl TimerIndex {
     ///
     /// If an index file cannot be read.
     pub fn take_due(&mut self, until: i64) -> io::Result<Option<(i64, Vec<TimerIndexEntry>)>> {
+        self.ensure_intact()?;
         loop {
             if let Some(slot) = self.loaded_entries_by_due_ms.first_entry() {
                 if *slot.key() > until {
@@ -698,7 +808,7 @@ impl TimerIndex {
     /// Returns false, and loads nothing, if no file is left or if the next period begins after
     /// `until_ms`.
     fn load_next(&mut self, until_ms: i64) -> io::Result<bool> {
-        let Some((&period_start, period_file)) = self
+        let Some((&period_start, _)) = self
             .files_by_period_start_ms
             .range(self.loaded_until_ms..)
             .next()
@@ -711,7 +821,7 @@ impl TimerIndex {
 
         // Collect the entries in a temporary map, so that a failed read leaves the index unchanged.
         let mut entries_by_due: BTreeMap<i64, Vec<CompactTimerIndexEntry>> = BTreeMap::new();
-        self.visit_file_entries(period_start, period_file.entry_count, |entry| {
+        self.visit_file_entries(period_start, |entry| {
             if entry.due_ms >= self.delivered_until_ms {
                 entries_by_due
                     .entry(entry.due_ms)
@@ -779,12 +889,13 @@ impl TimerIndex {
         from_ms: i64,
         mut visit: impl FnMut(TimerIndexEntry) -> io::Result<()>,
     ) -> io::Result<()> {
-        for (period_start, period_file) in self
+        self.ensure_intact()?;
+        for (period_start, _) in self
             .files_by_period_start_ms
             .range(period_start_of(from_ms)..)
         {
             let mut units = Vec::new();
-            self.visit_file_entries(*period_start, period_file.entry_count, |unit| {
+            self.visit_file_entries(*period_start, |unit| {
                 if unit.due_ms >= from_ms {
                     units.push(unit);
                 }
@@ -805,12 +916,13 @@ impl TimerIndex {
         from_ms: i64,
         log_range: Range<u64>,
     ) -> io::Result<Vec<TimerIndexEntry>> {
+        self.ensure_intact()?;
         let mut units = Vec::new();
-        for (period_start, period_file) in self
+        for (period_start, _) in self
             .files_by_period_start_ms
             .range(period_start_of(from_ms)..)
         {
-            self.visit_file_entries(*period_start, period_file.entry_count, |unit| {
+            self.visit_file_entries(*period_start, |unit| {
                 if unit.due_ms >= from_ms && log_range.contains(&unit.phy_offset) {
                     units.push(unit);
                 }
@@ -829,11 +941,15 @@ fn sort_and_dedup(mut units: Vec<TimerIndexEntry>) -> Vec<TimerIndexEntry> {
     // A plain `dedup` would not be enough, because two units of one record can have different
     // kinds. The kinds can differ because Apache's timer log has no kind `Rolled`.
     let record_key = |unit: &TimerIndexEntry| (unit.due_ms, unit.phy_offset);
+    units.dedup_by(|later_unit, kept_unit| {
+        let is_same_record = record_key(later_unit) == record_key(kept_unit);
+        if is_same_record {
+            *kept_unit = *later_unit;
+        }
+        is_same_record
+    });
+    units.retain(|unit| unit.kind != TimerRecordKind::Replaced);
     units
-        .chunk_by(|a, b| record_key(a) == record_key(b))
-        .filter_map(|record_units| record_units.last().copied())
-        .filter(|unit| unit.kind != TimerRecordKind::Replaced)
-        .collect()
 }
 
 /// The directory of the index in a store.

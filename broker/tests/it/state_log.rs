@@ -62,6 +62,11 @@ fn end(broker: &Broker) -> i64 {
     broker.state.store.max_offset("T", 0)
 }
 
+/// Removes the first field of a metadata file, as a person does who edits the file.
+fn without_checksum(text: &str) -> String {
+    format!("{{{}", text.split_once(',').unwrap().1)
+}
+
 /// Stops the broker, and removes everything but its log.
 async fn keep_only_the_log(broker: TestBroker) -> TempDir {
     let directory = broker.stop().await;
@@ -176,7 +181,7 @@ async fn offsets_that_another_program_has_written_replace_those_of_the_log() {
     consume(&first.admin, 5).await;
     let mut directory = first.stop().await;
     let file = directory.path().join("store/config/consumerOffset.json");
-    let edited = fs::read_to_string(&file).unwrap().replace("{0:5}", "{0:2}");
+    let edited = without_checksum(&fs::read_to_string(&file).unwrap()).replace("{0:5}", "{0:2}");
     let of_upstream = r#"{"offsetTable":{"T@G":{0:4}}}"#.to_owned();
     for (text, expected) in [(edited, 2), (of_upstream, 4)] {
         fs::write(&file, text).unwrap();
@@ -188,6 +193,75 @@ async fn offsets_that_another_program_has_written_replace_those_of_the_log() {
             assert_eq!(offset(&broker.broker), Some(expected));
             directory = broker.stop().await;
         }
+    }
+}
+
+#[apply(simulated_test!)]
+async fn a_metadata_file_with_a_wrong_checksum_is_kept_aside_and_replaced_from_the_log() {
+    let queues_before = "\"readQueueNums\": 1,";
+    let queues_after = "\"readQueueNums\": 3,";
+    for (name, before, after, edited_state) in [
+        ("consumerOffset.json", "{0:2}", "{0:3}", (Some(1), Some(3))),
+        (
+            "topics.json",
+            queues_before,
+            queues_after,
+            (Some(3), Some(2)),
+        ),
+    ] {
+        for has_backup in [true, false] {
+            let first = TestBroker::start().await;
+            consume(&first.admin, 5).await;
+            commit(&first.admin, 2).await;
+            let directory = first.stop().await;
+
+            let file = directory.path().join("store/config").join(name);
+            let changed = fs::read_to_string(&file).unwrap().replace(before, after);
+            fs::write(&file, &changed).unwrap();
+            if !has_backup {
+                let _ = fs::remove_file(file.with_added_extension("bak"));
+            }
+
+            let second = TestBroker::builder().directory(directory).start().await;
+            let state = (queues(&second.broker, "T"), offset(&second.broker));
+            assert_eq!(state, (Some(1), Some(2)), "{name} {has_backup}");
+            let directory = second.stop().await;
+
+            // If the change was an edit, it takes effect once the checksum is removed.
+            let kept = fs::read_to_string(file.with_added_extension("corrupted")).unwrap();
+            assert_eq!(kept, changed);
+            fs::write(&file, without_checksum(&kept)).unwrap();
+            let third = TestBroker::builder().directory(directory).start().await;
+            let state = (queues(&third.broker, "T"), offset(&third.broker));
+            assert_eq!(state, edited_state, "{name} {has_backup}");
+            third.stop().await;
+        }
+    }
+}
+
+#[apply(simulated_test!)]
+async fn a_metadata_file_that_nothing_can_replace_fails_the_start_and_stays() {
+    // The log has no users without a shared secret. Its groups do not count if `topics.json` was
+    // edited.
+    for (name, are_topics_edited) in [("users.json", false), ("subscriptionGroup.json", true)] {
+        let first = TestBroker::start().await;
+        consume(&first.admin, 1).await;
+        let raw_config = first.broker.state.node.settings.raw_config.clone();
+        let directory = first.stop().await;
+
+        let file = directory.path().join("store/config").join(name);
+        let text = r#"{"checksum":1,"dataVersion":{}}"#;
+        fs::write(&file, text).unwrap();
+        let _ = fs::remove_file(file.with_added_extension("bak"));
+        if are_topics_edited {
+            fs::write(file.with_file_name("topics.json"), "{}").unwrap();
+        }
+
+        let started = Broker::start(BrokerSettings::new(raw_config).unwrap()).await;
+        let error = started.unwrap_err().to_string();
+        assert!(error.contains(&format!("{name} is corrupted")), "{error}");
+        assert!(error.contains("remove the field `checksum`"), "{error}");
+        assert_eq!(fs::read_to_string(&file).unwrap(), text);
     }
 }
 
@@ -426,7 +500,7 @@ async fn the_log_replaces_an_older_file_of_topics_but_not_one_that_was_edited() 
 
     first.admin.create_topic("T", 3).await;
     let mut directory = first.stop().await;
-    let edited = older.replace("\"readQueueNums\": 1,", "\"readQueueNums\": 2,");
+    let edited = without_checksum(&older).replace("\"readQueueNums\": 1,", "\"readQueueNums\": 2,");
     for (text, expected) in [(older, 3), (edited, 2)] {
         fs::write(&file, text).unwrap();
         fs::remove_file(root.join("config/consumerOffset.json")).unwrap();

@@ -385,6 +385,24 @@ impl Clients {
         }
     }
 
+    /// Long-polls for up to `count` messages of queue 0 with POP. Returns the response if it has
+    /// any.
+    pub(crate) async fn pop_messages(
+        &self,
+        target: &Target,
+        group: &str,
+        count: i32,
+    ) -> Option<RemotingCommand> {
+        let queue = [("consumerGroup", group), ("topic", TOPIC), ("queueId", "0")];
+        let pop = request(code::POP_MESSAGE, &queue)
+            .with_ext("maxMsgNums", count.to_string())
+            .with_ext("invisibleTime", INVISIBLE_MS.to_string())
+            .with_ext("pollTime", POLL_MS.to_string())
+            .with_ext("bornTime", runtime::time::unix_ms().to_string())
+            .with_ext("initMode", "0");
+        self.call(target, pop).await
+    }
+
     /// Pops a message of queue 0 and acknowledges it.
     pub(crate) async fn pop(&self, target: &Target) {
         let queue = [
@@ -392,14 +410,8 @@ impl Clients {
             ("topic", TOPIC),
             ("queueId", "0"),
         ];
-        let pop = request(code::POP_MESSAGE, &queue)
-            .with_ext("maxMsgNums", "1")
-            .with_ext("invisibleTime", INVISIBLE_MS.to_string())
-            .with_ext("pollTime", POLL_MS.to_string())
-            .with_ext("bornTime", runtime::time::unix_ms().to_string())
-            .with_ext("initMode", "0");
         let asked_at_ms = now_ms();
-        let Some(popped) = self.call(target, pop).await else {
+        let Some(popped) = self.pop_messages(target, "poppers", 1).await else {
             return;
         };
 

@@ -215,23 +215,16 @@ fn draw_corruptions(history: &mut History, master: ServerId, rng: &mut Rng) -> V
     history.idle(SYNC_MS);
 
     let mut start = 0;
-    let mut file_bytes = 0;
     for id in members {
         let store = history
             .cluster
             .with_broker(id, |broker| Arc::clone(&broker.state.store));
         start = start.max(store.min_phy_offset());
-        file_bytes = store.segment_size();
     }
 
-    // A dledger member does not start if the first header of a file is corrupted.
-    let is_dledger = history.cluster.topology.mode == Mode::DLedger;
     let mut corruptions = Vec::new();
     while start < end && corruptions.len() < rng.usize(1..=8) {
         let position = rng.u64(start..end);
-        if is_dledger && position % file_bytes < Corruption::SECTOR_BYTES {
-            continue;
-        }
         let kind = rng
             .choice([Corruption::FlipBit, Corruption::ZeroSector])
             .unwrap();

@@ -151,6 +151,24 @@ pub(crate) async fn end_transaction(target: &Target, request: EndTransactionRequ
     matches!(response.as_deref(), Ok([EndTransactionResponse { status }]) if is_ok(status))
 }
 
+/// Long-polls for up to `batch_size` messages of the main topic.
+pub(crate) async fn receive(target: &Target, group: &str, batch_size: i32) -> Vec<Message> {
+    let request = ReceiveMessageRequest {
+        group: Some(Resource::named(group)),
+        message_queue: Some(MessageQueue {
+            topic: Some(Resource::named(TOPIC)),
+            ..MessageQueue::default()
+        }),
+        batch_size,
+        invisible_duration: Some(Duration::from_millis(INVISIBLE_MS).into()),
+        long_polling_timeout: Some(Duration::from_millis(POLL_MS).into()),
+        ..ReceiveMessageRequest::default()
+    };
+    let responses = call::<ReceiveMessageResponse>(target, "ReceiveMessage", request).await;
+    let responses = responses.into_iter().flatten();
+    responses.filter_map(|response| response.message).collect()
+}
+
 impl Clients {
     /// Sends a message over gRPC. If the response says that the group has no master, the send is
     /// retried immediately, as stock clients do.
@@ -195,21 +213,8 @@ impl Clients {
     /// Receives and acknowledges messages, in the same consumer group as [`Self::pop`].
     pub(crate) async fn receive_over_grpc(&self, target: &Target) {
         let [group, topic] = ["poppers", TOPIC].map(|name| Some(Resource::named(name)));
-        let receive = ReceiveMessageRequest {
-            group: group.clone(),
-            message_queue: Some(MessageQueue {
-                topic: topic.clone(),
-                ..MessageQueue::default()
-            }),
-            batch_size: 1,
-            invisible_duration: Some(Duration::from_millis(INVISIBLE_MS).into()),
-            long_polling_timeout: Some(Duration::from_millis(POLL_MS).into()),
-            ..ReceiveMessageRequest::default()
-        };
-
         let asked_at_ms = now_ms();
-        let responses = call::<ReceiveMessageResponse>(target, "ReceiveMessage", receive).await;
-        for message in responses.into_iter().flatten().filter_map(|r| r.message) {
+        for message in receive(target, "poppers", 1).await {
             let id = message_id(&message.body);
             let system = message.system_properties.unwrap();
             self.ledger

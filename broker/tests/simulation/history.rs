@@ -18,7 +18,7 @@ use crate::cluster::{Cluster, SYNC_LATENCY_MS, TICK_MS};
 use crate::faults::{Episode, Fault};
 use crate::generator::EpisodeGenerator;
 use crate::ledger::{Expectations, ORDERED_TOPIC, SendOutcome, THROTTLED_TOPIC, TOPIC};
-use crate::session::Session;
+use crate::session::{Session, SettledGroups};
 use crate::topology::{MemberIds, Mode, ServerId, Topology, group_name};
 use crate::workload::{Operation, QUOTA_PER_SECOND, Workload};
 
@@ -341,6 +341,20 @@ impl History {
         }
 
         let settled = watch::Sender::new(None);
+        let tasks = self.start_applications(group, applications, &settled, &[0, 0, 50, 300]);
+        self.run_episode(episode);
+        self.finish_applications(tasks, &settled)
+    }
+
+    /// Starts applications, which make their requests and then wait for `settled`. Each draws its
+    /// longest pause between two requests from `max_pauses_ms`.
+    pub(crate) fn start_applications(
+        &mut self,
+        group: u8,
+        applications: &[Application],
+        settled: &watch::Sender<SettledGroups>,
+        max_pauses_ms: &[u64],
+    ) -> Vec<JoinHandle<bool>> {
         let mut tasks = Vec::new();
         for &application in applications {
             self.workload.operations += 1;
@@ -350,15 +364,22 @@ impl History {
                 group,
                 address: self.cluster.address(self.master(group)),
                 settled: settled.subscribe(),
-                max_pause_ms: self.rng.choice([0, 0, 50, 300]).unwrap(),
+                max_pause_ms: *self.rng.choice(max_pauses_ms).unwrap(),
                 members: Vec::new(),
             };
             // The application's future is not `Send`, so it is run with `block_on`.
             let task = async move { Handle::current().block_on(application.run(session)) };
             tasks.push(self.cluster.clients.spawn(task));
         }
+        tasks
+    }
 
-        self.run_episode(episode);
+    /// Lets the applications check their results, and returns how many got that far.
+    pub(crate) fn finish_applications(
+        &mut self,
+        tasks: Vec<JoinHandle<bool>>,
+        settled: &watch::Sender<SettledGroups>,
+    ) -> usize {
         settled.send_replace(Some(self.addresses()));
         let results = self.cluster.block_on(async {
             let all = futures::future::try_join_all(tasks);

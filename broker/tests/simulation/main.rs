@@ -17,6 +17,7 @@ mod corruption;
 mod demanding;
 mod disk_faults;
 mod faults;
+mod file_faults;
 mod generator;
 mod grpc_client;
 mod history;

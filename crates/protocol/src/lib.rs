@@ -19,6 +19,7 @@ pub mod compression;
 pub mod constants;
 pub mod controller;
 pub mod ext;
+pub mod file_checksum;
 pub mod frame;
 pub mod header;
 mod header_view;

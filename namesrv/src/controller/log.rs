@@ -4,8 +4,8 @@
 //! before the last committed table can be dropped, and a snapshot needs no content. The log stays
 //! only a few entries long, so its file is simply replaced as a whole.
 
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use broker_raft::entry::{
     HardState, HardStateStore, RaftEntryDescriptor, RaftEntryKind, RaftEntryLog,
@@ -29,10 +29,6 @@ pub(super) enum ControllerStoreError {
     #[error(transparent)]
     Io(#[from] io::Error),
     #[error(
-        "the file `{0}` is damaged or missing: delete the directory, and this name server will copy the state from the others"
-    )]
-    Damaged(&'static str),
-    #[error(
         "the directory belongs to the controller {stored}, but controllerDLegerGroup and controllerDLegerPeers specify {configured}. The name and the ids of a controller cannot change: restore them, or start over with an empty controllerStorePath on all name servers"
     )]
     OtherController { stored: String, configured: String },
@@ -53,6 +49,10 @@ struct RaftLogFileContents {
 }
 
 impl RaftLogFileContents {
+    fn has_had_entries(&self) -> bool {
+        !self.entries.is_empty() || self.base_index != 0
+    }
+
     fn encode(&self) -> io::Result<String> {
         let json = serde_json::to_string(self)?;
         Ok(format!("{:08x}{json}", crc32fast::hash(json.as_bytes())))
@@ -117,31 +117,32 @@ pub(super) struct ControllerRaftLog {
 /// Returns the log, the hard state file, and the hard state that was stored in that file. The hard
 /// state is `None` if this controller has never taken part in a Raft term.
 ///
-/// Fails if a file is damaged, or if the directory belongs to another controller.
+/// If a file is corrupted or lost, both files are set aside, and this controller starts as it does
+/// with an empty volume. Fails if the directory belongs to another controller.
 pub(super) fn open(
     directory: &Path,
     identity: String,
 ) -> Result<(ControllerRaftLog, HardStateFile, Option<HardState>), ControllerStoreError> {
-    use ControllerStoreError::Damaged;
-
     let log_path = directory.join(LOG_FILE);
     let state_path = directory.join(HARD_STATE_FILE);
-    let stored_state = read_if_exists(&state_path)?
-        .map(|bytes| HardState::decode(&bytes).ok_or(Damaged(HARD_STATE_FILE)))
-        .transpose()?;
-    let contents = match read_if_exists(&log_path)? {
-        Some(bytes) => RaftLogFileContents::decode(&bytes).ok_or(Damaged(LOG_FILE))?,
-        // The log file is created before the hard state file. So if only the hard state file
-        // exists, the log has been lost, with entries that this controller has acknowledged.
-        None if stored_state.is_some() => return Err(Damaged(LOG_FILE)),
-        None => RaftLogFileContents::default(),
+    let log_bytes = read_file(&log_path)?;
+    let state_bytes = read_file(&state_path)?;
+    let (contents, stored_state) = match verify_files(log_bytes, state_bytes) {
+        Ok(files) => files,
+        Err(name) => {
+            tracing::error!(
+                "{} is corrupted or missing. This controller sets its files aside, and gets the state again from the other name servers or from the brokers",
+                directory.join(name).display()
+            );
+            set_aside(directory)?;
+            (RaftLogFileContents::default(), None)
+        }
     };
 
     // The directory must belong to the configured controller, unless it holds no votes or entries
     // yet. This exception lets the user correct a typo in the configuration.
     let has_entered_a_term = stored_state.as_ref().is_some_and(|state| state.term != 0);
-    let has_had_entries = !contents.entries.is_empty() || contents.base_index != 0;
-    let is_used = has_entered_a_term || has_had_entries;
+    let is_used = has_entered_a_term || contents.has_had_entries();
     if is_used && contents.controller_identity != identity {
         return Err(ControllerStoreError::OtherController {
             stored: contents.controller_identity,
@@ -164,6 +165,48 @@ pub(super) fn open(
 
     let hard_state = if is_used { stored_state } else { None };
     Ok((log, HardStateFile(state_path), hard_state))
+}
+
+fn read_file(path: &Path) -> io::Result<Option<Vec<u8>>> {
+    read_if_exists(path).map_err(|error| {
+        io::Error::other(format!(
+            "cannot read {}: {error}. If the file is lost, delete its directory, and this name server will copy the state from the others",
+            path.display()
+        ))
+    })
+}
+
+/// Decodes the log file and the hard state file, each of which may be missing. The error is the
+/// name of a file that is corrupted or lost.
+fn verify_files(
+    log_bytes: Option<Vec<u8>>,
+    state_bytes: Option<Vec<u8>>,
+) -> Result<(RaftLogFileContents, Option<HardState>), &'static str> {
+    // The log file is created before the hard state file, and gets its first entry after that.
+    let contents = match log_bytes {
+        Some(bytes) => RaftLogFileContents::decode(&bytes).ok_or(LOG_FILE)?,
+        None if state_bytes.is_some() => return Err(LOG_FILE),
+        None => RaftLogFileContents::default(),
+    };
+    let state = match state_bytes {
+        Some(bytes) => Some(HardState::decode(&bytes).ok_or(HARD_STATE_FILE)?),
+        None if contents.has_had_entries() => return Err(HARD_STATE_FILE),
+        None => None,
+    };
+    Ok((contents, state))
+}
+
+/// Renames both files to `<name>.corrupted`. The log is renamed first, so that after a crash
+/// [`verify_files`] does not accept the remaining file.
+fn set_aside(directory: &Path) -> io::Result<()> {
+    for name in [LOG_FILE, HARD_STATE_FILE] {
+        let path = directory.join(name);
+        if path.try_exists()? {
+            fs::rename(&path, path.with_added_extension("corrupted"))?;
+            fs::File::open(directory)?.sync_all()?;
+        }
+    }
+    Ok(())
 }
 
 impl ControllerRaftLog {
@@ -425,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn files_that_are_damaged_or_of_another_controller_are_refused() {
+    fn files_of_another_controller_are_refused() {
         let directory = tempfile::tempdir().unwrap();
         let error = |identity: &str| {
             let opened = open(directory.path(), identity.to_owned());
@@ -434,11 +477,33 @@ mod tests {
         open(directory.path(), "typo(n0)".to_owned()).unwrap();
         write(directory.path(), &["{}"]);
         assert!(error("g(n0,n1,n2)").contains("cannot change"));
-        let path = directory.path().join(LOG_FILE);
-        let text = std::fs::read_to_string(&path).unwrap();
-        std::fs::write(&path, text.replace("\"term\":1", "\"term\":0")).unwrap();
-        assert!(error("g(n0)").contains("`log` is damaged"));
-        std::fs::remove_file(&path).unwrap();
-        assert!(error("g(n0)").contains("`log` is damaged or missing"));
+    }
+
+    #[test]
+    fn a_controller_with_a_corrupted_or_missing_file_starts_as_with_an_empty_volume() {
+        let directory = tempfile::tempdir().unwrap();
+        write(directory.path(), &["{}"]);
+        let paths = [LOG_FILE, HARD_STATE_FILE].map(|name| directory.path().join(name));
+        let originals = paths.each_ref().map(|path| fs::read(path).unwrap());
+
+        for (path, original) in paths.iter().zip(&originals) {
+            let versions = harness::corrupted_versions(original).into_iter().map(Some);
+            for corrupted in versions.chain([None]) {
+                for (intact_path, intact) in paths.iter().zip(&originals) {
+                    fs::write(intact_path, intact).unwrap();
+                }
+                match &corrupted {
+                    Some(bytes) => fs::write(path, bytes).unwrap(),
+                    None => fs::remove_file(path).unwrap(),
+                }
+
+                let (log, _, state) = open(directory.path(), "g(n0)".to_owned()).unwrap();
+                assert!(log.last_index() == 0 && state.is_none());
+                if let Some(bytes) = corrupted {
+                    let kept_path = path.with_added_extension("corrupted");
+                    assert_eq!(fs::read(kept_path).unwrap(), bytes);
+                }
+            }
+        }
     }
 }

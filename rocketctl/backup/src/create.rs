@@ -961,11 +961,13 @@ fn list_files_to_save(directory: &Path) -> Result<Vec<String>, BackupError> {
     // before `true`.)
     names.sort_unstable_by_key(|name| name != "newest");
 
-    // Skip `.bak` files, which are previous versions, and `.tmp` files, which are unfinished. Also
-    // skip `synced`, which `add_files` saves under the name `newest`. Names that are not valid
-    // UTF-8 appear here as empty names, and are skipped too.
+    // Skip previous versions, unfinished files and corrupted files. Also skip `synced`, which
+    // `add_files` saves under the name `newest`. Names that are not valid UTF-8 appear here as
+    // empty names, and are skipped too.
+    let skipped_endings = [".bak", ".tmp", ".corrupted"];
     names.retain(|name| {
-        !name.is_empty() && !name.ends_with(".bak") && !name.ends_with(".tmp") && name != "synced"
+        let has_skipped_ending = skipped_endings.iter().any(|ending| name.ends_with(ending));
+        !name.is_empty() && !has_skipped_ending && name != "synced"
     });
     Ok(names)
 }

@@ -3,6 +3,8 @@
 use std::collections::HashSet;
 use std::ops::Range;
 
+use protocol::file_checksum::{self, FileOrigin};
+
 use crate::manifest::{BackupCommitLogPart, BackupManifest, object_name, object_time};
 
 /// The maximum size of a CommitLog part, in bytes. Each part is stored as one object in the backup.
@@ -205,16 +207,15 @@ pub fn unused<'a>(
 /// to the file `older`.
 ///
 /// Returns the new content of `older`, or `None` if that file should stay unchanged. The file stays
-/// unchanged if there are no rows to add, or if one of the files has no such table.
+/// unchanged if there are no rows to add, or if one of the files is corrupted or has no such table.
 ///
 /// The file also stays unchanged if both files begin with a checksum. Such files come from a broker
 /// that also keeps the table in its commit log, and that should load the table from there. If the
 /// file were changed, the broker would load the table from the file instead.
 pub fn add_rows(older: &[u8], newer: &[u8], table: &str) -> Option<Vec<u8>> {
-    if [older, newer]
-        .iter()
-        .all(|file| file.starts_with(br#"{"checksum":"#))
-    {
+    let older_origin = file_checksum::verify(older).ok()?;
+    let newer_origin = file_checksum::verify(newer).ok()?;
+    if older_origin == FileOrigin::Own && newer_origin == FileOrigin::Own {
         return None;
     }
 
@@ -229,6 +230,7 @@ pub fn add_rows(older: &[u8], newer: &[u8], table: &str) -> Option<Vec<u8>> {
     if rows.len() == older_row_count {
         return None;
     }
+    older_json.as_object_mut()?.remove(file_checksum::FIELD);
     serde_json::to_vec_pretty(&older_json).ok()
 }
 
@@ -236,6 +238,7 @@ pub fn add_rows(older: &[u8], newer: &[u8], table: &str) -> Option<Vec<u8>> {
 /// form. Returns `None` if the file is damaged, because a damaged file may contain anything,
 /// including passwords.
 pub(crate) fn without_logged_passwords(file: Vec<u8>) -> Option<Vec<u8>> {
+    file_checksum::verify(&file).ok()?;
     let mut table: serde_json::Value = serde_json::from_slice(&file).ok()?;
     if table["passwordLocation"] != "fileAndLog" {
         return Some(file);
@@ -244,7 +247,10 @@ pub(crate) fn without_logged_passwords(file: Vec<u8>) -> Option<Vec<u8>> {
     for user in table.get_mut("users")?.as_array_mut()? {
         *user.get_mut("password")? = "".into();
     }
-    serde_json::to_vec_pretty(&table).ok()
+
+    table.as_object_mut()?.remove(file_checksum::FIELD);
+    let text = serde_json::to_string_pretty(&table).ok()?;
+    Some(file_checksum::add(&text).into_bytes())
 }
 
 /// Returns the name of the backup object that holds the store file at `path`.
@@ -381,9 +387,27 @@ mod tests {
         assert_eq!(both, serde_json::json!({"v": 1, "t": {"a": 1, "b": 3}}));
         assert_eq!(add_rows(older, br#"{"t":{}}"#, "t"), None);
         assert_eq!(add_rows(older, b"{", "t"), None);
-        let logged = br#"{"checksum":1,"t":{"b":3}}"#;
-        assert!(add_rows(older, logged, "t").is_some());
-        assert_eq!(add_rows(br#"{"checksum":2,"t":{}}"#, logged, "t"), None);
+
+        let logged = file_checksum::add(r#"{"t":{"b":3}}"#);
+        let older_logged = file_checksum::add(r#"{"t":{}}"#);
+        assert!(add_rows(older, logged.as_bytes(), "t").is_some());
+        assert_eq!(
+            add_rows(older_logged.as_bytes(), logged.as_bytes(), "t"),
+            None
+        );
+        let merged = add_rows(older_logged.as_bytes(), older, "t").unwrap();
+        assert_eq!(file_checksum::verify(&merged).unwrap(), FileOrigin::Foreign);
+    }
+
+    #[test]
+    fn a_users_file_gets_a_new_checksum_only_if_it_is_intact() {
+        let text = r#"{"passwordLocation":"fileAndLog","users":[{"username":"a","password":"p"}]}"#;
+        let file = file_checksum::add(text);
+        let saved = without_logged_passwords(file.clone().into_bytes()).unwrap();
+        assert_eq!(file_checksum::verify(&saved).unwrap(), FileOrigin::Own);
+
+        let corrupted = file.replace(r#""a""#, r#""c""#);
+        assert_eq!(without_logged_passwords(corrupted.into_bytes()), None);
     }
 
     #[test]

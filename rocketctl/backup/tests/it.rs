@@ -170,6 +170,7 @@ async fn corrupted_users_file_is_not_silently_skipped() {
 
     let previous = r#"{"passwordLocation": "fileAndLog", "users": [{"username": "app", "password": "secret"}]}"#;
     fs::write(config.join("users.json.bak"), previous).unwrap();
+    fs::write(config.join("users.json.corrupted"), previous).unwrap();
     for (time, is_missing) in [(3, false), (4, true)] {
         if is_missing {
             fs::remove_file(config.join("users.json")).unwrap();
@@ -178,6 +179,8 @@ async fn corrupted_users_file_is_not_silently_skipped() {
         rig.restore(None).await.unwrap();
         let users = fs::read_to_string(rig.dir.path().join("restored/config/users.json")).unwrap();
         assert!(users.contains("app") && !users.contains("secret"));
+        let restored_config = rig.dir.path().join("restored/config");
+        assert!(!restored_config.join("users.json.corrupted").exists());
     }
 }
 

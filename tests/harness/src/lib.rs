@@ -9,6 +9,7 @@
 mod client;
 mod clock;
 mod cluster;
+mod corrupted_versions;
 mod disk_faults;
 mod environment;
 mod groups;
@@ -28,6 +29,7 @@ pub use client::{
 };
 pub use clock::AdjustableClock;
 pub use cluster::{TestCluster, broker_config, name_server, name_server_config};
+pub use corrupted_versions::corrupted_versions;
 pub use disk_faults::{DiskFault, DiskFaultInjector, DiskOperation};
 pub use environment::{env_number, is_simulated, run_in_child_process, seeded_rng};
 pub use groups::{

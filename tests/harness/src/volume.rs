@@ -4,6 +4,7 @@ use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, DirEntry, File, Metadata, OpenOptions};
 use std::io::{self, IoSlice};
+use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -12,6 +13,7 @@ use std::time::{Duration, SystemTime};
 
 use fastrand::Rng;
 use parking_lot::Mutex;
+use rustix::io::Errno;
 use store::{DirectoryUpdate, Disk, DiskUsage, FallocateMode, RealDisk};
 
 use crate::disk_faults::{DiskFaultInjector, DiskOperation};
@@ -33,6 +35,7 @@ pub struct SimulatedDisk {
     /// Whether reads of the log's files fail.
     reads_fail: AtomicBool,
     failed_reads: AtomicU64,
+    unreadable_sector: Mutex<Option<UnreadableSector>>,
     used_percent: AtomicU64,
     sync_latency_ms: AtomicU64,
     /// If set, each log file in this directory counts as 1 % of the disk's capacity.
@@ -44,6 +47,18 @@ struct UnsyncedFile {
     /// For each sector that was written: its position, its previous content, and the sequence
     /// number of the write.
     replaced: Vec<(u64, Vec<u8>, u64)>,
+}
+
+struct UnreadableSector {
+    /// Keeps the inode number from being reused.
+    file: File,
+    bytes: Range<u64>,
+}
+
+impl UnreadableSector {
+    fn belongs_to(&self, file: &File) -> bool {
+        self.file.metadata().unwrap().ino() == file.metadata().unwrap().ino()
+    }
 }
 
 impl Disk for SimulatedDisk {
@@ -71,6 +86,13 @@ impl Disk for SimulatedDisk {
             self.failed_reads.fetch_add(1, Ordering::Relaxed);
             return Err(io::Error::other("simulated read error"));
         }
+        if let Some(sector) = &*self.unreadable_sector.lock()
+            && sector.belongs_to(file)
+            && position < sector.bytes.end
+            && sector.bytes.start < position + buffer.len() as u64
+        {
+            return Err(Errno::IO.into());
+        }
         RealDisk.read_at(file, buffer, position)
     }
 
@@ -97,6 +119,10 @@ impl Disk for SimulatedDisk {
             at += len as u64;
         }
 
+        // A disk replaces an unreadable sector when all of it is written.
+        self.unreadable_sector.lock().take_if(|sector| {
+            sector.belongs_to(file) && position <= sector.bytes.start && sector.bytes.end <= at
+        });
         RealDisk.write_at(file, buffers, position)
     }
 
@@ -127,6 +153,9 @@ impl Disk for SimulatedDisk {
 
     fn set_len(&self, file: &File, len: u64) -> io::Result<()> {
         self.faults.inject(DiskOperation::SetLen)?;
+        self.unreadable_sector
+            .lock()
+            .take_if(|sector| sector.belongs_to(file) && len <= sector.bytes.start);
         RealDisk.set_len(file, len)
     }
 
@@ -227,6 +256,15 @@ impl Volume {
     /// Makes all reads of log files fail if `fail` is true, and succeed again if it is false.
     pub fn set_reads_fail(&self, fail: bool) {
         self.disk.reads_fail.store(fail, Ordering::Relaxed);
+    }
+
+    /// Makes reads of the sector at this position of a file fail, until the sector is overwritten.
+    pub fn make_sector_unreadable(&self, path: &Path, position: u64) {
+        let file = File::open(path).unwrap();
+        let start = position - position % SECTOR_BYTES;
+        let end = file.metadata().unwrap().len().min(start + SECTOR_BYTES);
+        let bytes = start..end;
+        *self.disk.unreadable_sector.lock() = Some(UnreadableSector { file, bytes });
     }
 
     pub fn failed_reads(&self) -> u64 {

@@ -40,8 +40,7 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     // The import of Apache's timer wheel at startup, and its export at shutdown.
     ("store/src/timer/upstream.rs", "*"),
     // Other code that runs at startup.
-    ("core/src/config_file.rs", "is_foreign read_one"),
-    ("core/src/metadata/offset/mod.rs", "load_newer_file"),
+    ("core/src/config_file.rs", "modified_at read_bytes"),
     ("src/replication/dledger/service.rs", "prepare"),
     (
         "src/replication/ha/catch_up.rs",

@@ -736,7 +736,7 @@ impl ScheduleMessageService {
         target: &DueMessageDestination,
     ) -> Result<(Vec<DelayedMessageRef>, NextLevelMessage), ReadError> {
         let queue_id = queue_of_level(level);
-        let entries = self.store.query_consume_queue(
+        let entries = self.store.verified_queue_entries(
             SCHEDULE_TOPIC,
             queue_id,
             backlog.start,

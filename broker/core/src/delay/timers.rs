@@ -33,7 +33,7 @@ use store::{
     ApacheTimerWheelFiles, AppendPriority, Clock, DispatchedMessage, MessageStore, ReadError,
     TIMER_DEL_UNIQKEY, TIMER_OUT_MS, TIMER_ROLL_TIMES, TIMER_ROLLED_FROM, TIMER_TOPIC,
     TimerCheckpoint, TimerDeliveryProgress, TimerHandOver, TimerIndex, TimerIndexEntry,
-    TimerProgressFiles, TimerRecordKind, timer_dir,
+    TimerIndexSummary, TimerProgressFiles, TimerRecordKind, timer_dir,
 };
 
 use super::delivery::{
@@ -50,6 +50,8 @@ const TIMER_QUEUE_ID: i32 = 0;
 const MAX_CLOCK_SKEW_MS: i64 = 10_000;
 /// The interval at which the delivery progress is synced to disk, as long as it keeps changing.
 const SYNC_INTERVAL: Duration = Duration::from_secs(5);
+/// The pause before a corrupted index is rebuilt. It limits the rate of rebuilds on a failing disk.
+const REBUILD_DELAY: Duration = Duration::from_secs(1);
 /// How long shutdown waits for delivered messages to be flushed. On a timeout, the final delivery
 /// progress is not saved, and the previously saved progress stays on disk.
 const STOP_FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -214,6 +216,9 @@ impl Service for TimerWorker {
         self.timers.step(work).unwrap_or_else(|failure| {
             if !matches!(failure, DueMessageDeliveryError::Busy(_)) {
                 tracing::warn!(%failure, "cannot deliver timer messages; will try again");
+            }
+            if self.timers.is_index_corrupted() {
+                return NextStep::Retry(REBUILD_DELAY);
             }
             NextStep::Retry(failure.retry_delay())
         })
@@ -581,8 +586,8 @@ impl TimerMessageService {
             TimerProgressFiles::open(Arc::clone(disk), &dir, apache_checkpoint.as_ref())?;
 
         let (index, progress) = match saved_progress {
-            Some(progress) => (
-                TimerIndex::open(Arc::clone(disk), dir, progress.read_time_ms)?,
+            Some((progress, summary)) => (
+                TimerIndex::open(Arc::clone(disk), dir, progress.read_time_ms, summary)?,
                 progress,
             ),
             None => {
@@ -590,11 +595,14 @@ impl TimerMessageService {
                 // Apache's broker was its last user. Import the waiting messages from the *timer
                 // wheel*, which is Apache's equivalent of the index.
                 let earliest_read_time_ms = i64::MIN;
-                let mut index = TimerIndex::open(Arc::clone(disk), dir, earliest_read_time_ms)?;
+                let no_entries = TimerIndexSummary::default();
+                let mut index =
+                    TimerIndex::open(Arc::clone(disk), dir, earliest_read_time_ms, no_entries)?;
                 let progress =
                     self.import_timer_wheel(&mut index, &apache_wheel_files, apache_checkpoint)?;
-                progress_files.sync(&progress)?;
-                progress_files.save(&progress)?;
+                let summary = index.summary(progress.read_time_ms);
+                progress_files.sync(&progress, summary)?;
+                progress_files.save(&progress, summary)?;
                 (index, progress)
             }
         };
@@ -734,6 +742,11 @@ impl TimerMessageService {
 
         let expiring_range = inputs.expiring_commit_log_range;
         let now = self.clock.now_ms();
+        if !self.rebuild_index_if_corrupted(work)? {
+            self.leave_for_next_step(expiring_range);
+            return Ok(no_later_than(NextStep::Idle, now, PROGRESS_POLL_INTERVAL));
+        }
+
         if is_delivering && now < work.progress.read_time_ms {
             // The clock is behind `read_time_ms`, the time that delivery has already reached. A
             // small difference may be clock skew between brokers, so wait until the clock has
@@ -957,7 +970,11 @@ impl TimerMessageService {
             return self.rebuild_index(work, progress);
         }
 
-        self.with_index(|index| index.skip_until(progress.read_time_ms))?;
+        self.with_index(|index| match index.skip_until(progress.read_time_ms) {
+            // The rebuild of the index leaves out the delivered messages too.
+            Err(_) if index.is_corrupted() => Ok(()),
+            result => result,
+        })?;
         work.advance(0, progress);
         Ok(())
     }
@@ -992,6 +1009,37 @@ impl TimerMessageService {
 
         work.seen_log_truncation_count = truncations;
         Ok(())
+    }
+
+    fn is_index_corrupted(&self) -> bool {
+        let index = self.index.lock();
+        index.as_ref().is_some_and(TimerIndex::is_corrupted)
+    }
+
+    /// Rebuilds the index if its files have lost entries. Returns false if the rebuild has to wait.
+    fn rebuild_index_if_corrupted(
+        &self,
+        work: &mut TimerWorkerState,
+    ) -> Result<bool, DueMessageDeliveryError> {
+        if !self.is_index_corrupted() {
+            return Ok(true);
+        }
+
+        // The rebuild leaves out the delivered messages. So wait until no leader change can remove
+        // these deliveries from the log.
+        work.confirm_up_to(self.store.confirm_offset());
+        if !work.unconfirmed_progress.is_empty() {
+            return Ok(false);
+        }
+
+        let deliveries_end = work.delivered_end_phy_offset;
+        work.inherited_progress = work.including_inherited(work.progress);
+        self.rebuild_index(work, work.progress)?;
+        // Later progress counts these deliveries again, so its sync must wait for their flush.
+        work.delivered_end_phy_offset = deliveries_end;
+
+        self.store.report_rebuilt_index(&timer_dir(&self.root));
+        Ok(true)
     }
 
     /// Whether the record of an index entry is gone from the log for a reason other than retention.
@@ -1040,8 +1088,9 @@ impl TimerMessageService {
         // the two steps would leave an empty index, although the saved progress says that records
         // are indexed.
         self.with_index(|index| {
-            work.progress_files.sync(&progress)?;
-            work.progress_files.save(&progress)?;
+            let no_entries = TimerIndexSummary::default();
+            work.progress_files.sync(&progress, no_entries)?;
+            work.progress_files.save(&progress, no_entries)?;
             *self.progress.lock() = progress;
             index.clear()
         })?;
@@ -1065,7 +1114,8 @@ impl TimerMessageService {
         let disk = self.store.disk();
         let dir = timer_dir(&self.root);
         self.with_index(|index| {
-            *index = TimerIndex::open(Arc::clone(disk), dir, progress.read_time_ms)?;
+            let summary = index.summary(progress.read_time_ms);
+            *index = TimerIndex::open(Arc::clone(disk), dir, progress.read_time_ms, summary)?;
             Ok(())
         })?;
 
@@ -1106,13 +1156,7 @@ impl TimerMessageService {
             "the clock was set back: timer messages wait for the time that it shows"
         );
 
-        // `queue_offset` says how many records of the timer topic are *handled*, that is, delivered
-        // or indexed. The previous master may have handled more records than this broker. Its
-        // progress is in `inherited_progress`, so use the higher of the two offsets.
-        let mut progress = work.progress;
-        progress.queue_offset = progress
-            .queue_offset
-            .max(work.inherited_progress.queue_offset);
+        let mut progress = work.including_inherited(work.progress);
 
         // The new messages begin at the first unhandled record. If all records are handled, the new
         // messages begin at the confirm offset, the end of the visible log. Read the confirm offset
@@ -1232,7 +1276,7 @@ impl TimerMessageService {
     /// The log positions and sizes of one batch of visible records in the timer topic, from
     /// `start_offset` on.
     fn visible_batch(&self, start_offset: i64) -> Result<Vec<(u64, u32)>, ReadError> {
-        let entries = self.store.query_consume_queue(
+        let entries = self.store.verified_queue_entries(
             TIMER_TOPIC,
             TIMER_QUEUE_ID,
             start_offset,
@@ -1609,8 +1653,9 @@ impl TimerMessageService {
         work.confirm_up_to(self.store.confirm_offset());
         let (_, confirmed) = work.confirmed_progress;
         if confirmed != work.written_progress {
+            let summary = self.with_index(|index| Ok(index.summary(confirmed.read_time_ms)))?;
             work.progress_files
-                .save(&confirmed)
+                .save(&confirmed, summary)
                 .map_err(DueMessageDeliveryError::TimerProgress)?;
             work.written_progress = confirmed;
             *self.progress.lock() = confirmed;
@@ -1652,8 +1697,9 @@ impl TimerMessageService {
         progress: TimerDeliveryProgress,
     ) -> Result<(), DueMessageDeliveryError> {
         self.with_index(TimerIndex::sync)?;
+        let summary = self.with_index(|index| Ok(index.summary(progress.read_time_ms)))?;
         work.progress_files
-            .sync(&progress)
+            .sync(&progress, summary)
             .map_err(DueMessageDeliveryError::TimerProgress)?;
         self.with_index(|index| index.delete_files_before(progress.read_time_ms))?;
 
@@ -1728,8 +1774,9 @@ impl TimerMessageService {
         let checkpoint = work
             .apache_wheel_files
             .write(index, progress, &export_params)?;
+        let summary = index.summary(progress.read_time_ms);
         work.progress_files
-            .save_with_checkpoint(&checkpoint, progress)
+            .save_with_checkpoint(&checkpoint, progress, summary)
     }
 }
 
@@ -1965,16 +2012,20 @@ impl TimerWorkerState {
         }
     }
 
-    /// Converts `progress` to the form that the state log stores. The queue offset is raised to at
-    /// least the queue offset of `inherited_progress`, because this broker may still be indexing
-    /// records that the previous master had already handled.
-    fn progress_for_state_log(&self, progress: TimerDeliveryProgress) -> DelayProgress {
-        DelayProgress::of_timers(TimerDeliveryProgress {
+    /// Raises the queue offset of `progress` to at least that of `inherited_progress`, because this
+    /// broker may still be indexing records that the previous master had already handled.
+    fn including_inherited(&self, progress: TimerDeliveryProgress) -> TimerDeliveryProgress {
+        TimerDeliveryProgress {
             queue_offset: progress
                 .queue_offset
                 .max(self.inherited_progress.queue_offset),
             ..progress
-        })
+        }
+    }
+
+    /// Converts `progress` to the form that the state log stores.
+    fn progress_for_state_log(&self, progress: TimerDeliveryProgress) -> DelayProgress {
+        DelayProgress::of_timers(self.including_inherited(progress))
     }
 
     /// Moves the progress back so that it does not exceed `end`. `end` holds the end offsets of the

@@ -581,6 +581,7 @@ mod tests {
         let path = directory.path().join("users.json");
         let text = std::fs::read_to_string(&path).unwrap();
         std::fs::write(&path, &text[..text.len() / 2]).unwrap();
+        config_file::set_aside_if_corrupted(&store::RealDisk, &path, || Ok(false)).unwrap();
         assert_eq!(
             names(&open(directory.path(), &config_writer)),
             ["a", "root"]
@@ -589,7 +590,8 @@ mod tests {
         #[cfg(unix)]
         {
             use std::os::unix::fs::PermissionsExt as _;
-            let mode = std::fs::metadata(&path).unwrap().permissions().mode();
+            let kept_path = path.with_added_extension("corrupted");
+            let mode = std::fs::metadata(kept_path).unwrap().permissions().mode();
             assert_eq!(mode & 0o077, 0, "others cannot read the passwords");
         }
     }

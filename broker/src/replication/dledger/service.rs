@@ -255,15 +255,6 @@ pub struct DLedgerStartupState {
     listener: runtime::net::UnregisteredTcpListener,
 }
 
-impl DLedgerStartupState {
-    /// The commit index in the state file, if there is such a file. A starting member reads the
-    /// headers of all entries from that index on.
-    pub(crate) fn saved_commit_index(&self) -> Option<u64> {
-        let state = self.raft_state.as_ref()?;
-        Some(state.hard_state.commit)
-    }
-}
-
 /// Reads the member's Raft state file and binds its Raft port. Call this before the store is
 /// opened.
 pub fn prepare(
@@ -293,25 +284,66 @@ pub fn prepare(
     })
 }
 
+/// Opens the Raft member on the log of a store. A failed attempt can be repeated.
+pub struct RaftMemberOpener<'a> {
+    broker: &'a Arc<BrokerState>,
+    startup_state: DLedgerStartupState,
+    config: DLedgerConfig,
+    inbox: Arc<RaftDriverInbox>,
+    proposal_gate: Arc<RaftProposalGate>,
+    sync_flush: bool,
+}
+
+/// A Raft member that is not running yet, with the log position up to which its entries are visible.
+pub struct OpenedRaftMember(RaftMember<RaftCommitLog, RaftStateFile>, Arc<AtomicU64>);
+
+impl<'a> RaftMemberOpener<'a> {
+    /// Installs hooks that make the store wake the driver when the log advances. The hooks come with
+    /// the *proposal gate*, which assigns Raft indexes to appended messages.
+    pub fn new(
+        broker: &'a Arc<BrokerState>,
+        startup_state: DLedgerStartupState,
+        config: DLedgerConfig,
+    ) -> Self {
+        let flush_disk_type = broker.node.settings.raw_config.flush_disk_type;
+        let inbox = Arc::new(RaftDriverInbox::default());
+        Self {
+            broker,
+            startup_state,
+            config,
+            proposal_gate: install_store_hooks(&broker.store, &inbox),
+            inbox,
+            sync_flush: flush_disk_type == config::broker::FlushDiskType::SyncFlush,
+        }
+    }
+
+    /// Fails if the log or the state file cannot be read or written.
+    pub fn open(&self) -> io::Result<OpenedRaftMember> {
+        let (member, visible_phy_offset) = open_member(
+            self.broker,
+            &self.startup_state,
+            &self.config,
+            Arc::clone(&self.proposal_gate),
+            self.sync_flush,
+        )?;
+        Ok(OpenedRaftMember(member, visible_phy_offset))
+    }
+}
+
 impl DLedgerHandle {
     /// Makes this broker a member of its DLedger group. Starts the driver thread, which runs the
     /// Raft member, and the watchdog thread, which detects when the driver hangs.
-    pub fn start(
-        broker: &Arc<BrokerState>,
-        startup_state: DLedgerStartupState,
-        config: DLedgerConfig,
-    ) -> io::Result<Self> {
+    pub fn start(opener: RaftMemberOpener<'_>, member: OpenedRaftMember) -> io::Result<Self> {
+        let RaftMemberOpener {
+            broker,
+            startup_state,
+            config,
+            inbox,
+            sync_flush,
+            ..
+        } = opener;
+        let OpenedRaftMember(member, visible_phy_offset) = member;
         let store = Arc::clone(&broker.store);
-        let sync_flush = broker.node.settings.raw_config.flush_disk_type
-            == config::broker::FlushDiskType::SyncFlush;
-        let inbox = Arc::new(RaftDriverInbox::default());
-
-        // Install hooks that make the store wake the driver when the log advances. The hooks come
-        // with the *proposal gate*, which assigns Raft indexes to appended messages. Then open the
-        // Raft member on the store's log.
-        let proposal_gate = install_store_hooks(&store, &inbox);
-        let (member, visible_phy_offset) =
-            open_member(broker, &startup_state, &config, proposal_gate, sync_flush)?;
 
         // Start the connections to the other members. They run on the async runtime of the driver
         // thread.

@@ -84,7 +84,8 @@ fn is_volume_lost(config: &BrokerConfig, was_empty: bool) -> io::Result<bool> {
     }
     match fs::read(marker_path(config)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-        text => Ok(text? == VOLUME_LOST),
+        // The marker has no other content, so a corrupted text means the same as an intact one.
+        text => Ok(!text?.is_empty()),
     }
 }
 
@@ -756,6 +757,19 @@ async fn recover_log_tail(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_corrupted_marker_still_records_a_lost_volume() {
+        let directory = tempfile::tempdir().unwrap();
+        let config = BrokerConfig {
+            store_path_root_dir: directory.path().display().to_string(),
+            ..BrokerConfig::default()
+        };
+        for (text, is_lost) in [("", false), ("volume lost", true), ("volume l\0", true)] {
+            fs::write(marker_path(&config), text).unwrap();
+            assert_eq!(is_volume_lost(&config, false).unwrap(), is_lost);
+        }
+    }
 
     #[test]
     fn whether_a_master_may_serve_depends_on_the_responses_of_its_slaves() {

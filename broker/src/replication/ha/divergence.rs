@@ -151,24 +151,6 @@ async fn last_common_record_end(
 /// The size of the header of a blank record, in bytes.
 const BLANK_HEADER_BYTES: u64 = 8;
 
-/// Returns the start position of the first file that is missing in the middle of this broker's log.
-/// The log must be copied again from that position. Returns `None` if no file is missing, or if the
-/// other broker has no data for that file.
-pub(super) async fn first_gap_to_refill(
-    store: &Arc<MessageStore>,
-    other: &PeerLogClient<'_>,
-    info: &PeerReplicationInfo,
-) -> Result<Option<u64>, ReplicationError> {
-    let Some(from) = store.first_missing() else {
-        return Ok(None);
-    };
-    let to = (from + FILE_HEAD_BYTES).min(info.written_offset);
-    if from < info.min_phy_offset || to <= from || is_same_range(store, other, (from, to)).await? {
-        return Ok(None);
-    }
-    Ok(Some(from))
-}
-
 /// Makes the other broker verify its copy of `range`, before this broker discards its own copy.
 /// Fails if a part of that range is corrupted there. The other broker then repairs that part from
 /// this broker's log.

@@ -1,6 +1,7 @@
 //! Decides whether a broker may start although its whole log is missing. The broker may start only
 //! if it can copy the log from another member of its group.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -27,25 +28,38 @@ fn copies_from(config: &BrokerConfig, broker_id: i64) -> bool {
     has_elections(config) || is_slave == (broker_id == MASTER_ID)
 }
 
+/// Returns a client for the requests that a broker sends before its store is open.
+pub(crate) fn startup_client(settings: &BrokerSettings, tls: &Arc<TlsContext>) -> RemotingClient {
+    RemotingClient::new(ClientConfig {
+        tls: Some(Arc::clone(tls)),
+        credentials: settings.inner_client_credentials.clone(),
+        ..ClientConfig::default()
+    })
+}
+
+/// Returns the broker id of each member that a broker can find before its store is open, by
+/// address. These are the members that are registered with the name servers, and the master that
+/// `haMasterAddress` names.
+pub(crate) async fn members_before_start(
+    config: &BrokerConfig,
+    client: &RemotingClient,
+) -> BTreeMap<String, i64> {
+    let registered = registered_members(config, client.clone()).await;
+    let mut members = registered.unwrap_or_default();
+    if let Some(address) = default_main_address(&config.ha_master_address) {
+        members.insert(address, MASTER_ID);
+    }
+    members
+}
+
 /// Whether another member of this broker's group responds, and has a log that this broker can copy.
 ///
 /// Call this function before this broker starts listening. Otherwise this broker could answer its
 /// own query, and count itself as a source.
 pub(crate) async fn has_log_source(settings: &BrokerSettings, tls: &Arc<TlsContext>) -> bool {
     let config = &settings.raw_config;
-    let client = RemotingClient::new(ClientConfig {
-        tls: Some(Arc::clone(tls)),
-        credentials: settings.inner_client_credentials.clone(),
-        ..ClientConfig::default()
-    });
-
-    // Collect the possible sources, as a map from address to broker id: the members that are
-    // registered with the name servers, and the master that `haMasterAddress` names.
-    let registered = registered_members(config, client.clone()).await;
-    let mut members = registered.unwrap_or_default();
-    if let Some(address) = default_main_address(&config.ha_master_address) {
-        members.insert(address, MASTER_ID);
-    }
+    let client = startup_client(settings, tls);
+    let mut members = members_before_start(config, &client).await;
     members.retain(|_, broker_id| copies_from(config, *broker_id));
 
     let client = &client;

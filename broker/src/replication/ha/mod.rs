@@ -62,7 +62,9 @@ pub(crate) use self::catch_up::registered_members;
 pub(crate) use self::failover::{FailoverService, ReplicaStateFiles};
 pub(crate) use self::member_status::{epoch_cache, member_status};
 pub(crate) use self::metrics::write_metrics;
-pub(crate) use self::missing_log::{has_log_source, require_log_copy};
+pub(crate) use self::missing_log::{
+    has_log_source, members_before_start, require_log_copy, startup_client,
+};
 pub use self::protocol::MAX_CHUNK;
 pub(crate) use self::shutdown::wait_until_slaves_have_log;
 
@@ -284,8 +286,17 @@ const AWAITS_REPAIR: &str = "this broker waits for an intact copy of a corrupted
 
 /// Returns the role with which a broker starts. A master that may have lost messages starts as
 /// `Undecided`, and stays so until it has asked its slaves for those messages.
-pub(crate) fn initial_role(config: &BrokerConfig, store: &MessageStore) -> RoleState {
+pub(crate) fn initial_role(config: &BrokerConfig) -> RoleState {
     let mut role = RoleState::configured(config);
+    if catch_up::is_needed(config, &role) {
+        role.withdraw();
+    }
+    role
+}
+
+/// Records in the store what its log may lack, according to the broker's configured role.
+pub(crate) fn mark_possible_loss(config: &BrokerConfig, store: &MessageStore) {
+    let role = RoleState::configured(config);
     let has_elections = config.enable_controller_mode || config.enable_dleger_commit_log;
     if role.role == ReplicaRole::Slave && !has_elections {
         // This slave may lack the last messages of its master's log, and an administrator may later
@@ -295,15 +306,7 @@ pub(crate) fn initial_role(config: &BrokerConfig, store: &MessageStore) -> RoleS
     }
     if catch_up::is_needed(config, &role) {
         catch_up::write_marker(config, store);
-        role.withdraw();
     }
-    role
-}
-
-/// Whether [`initial_role`] is that of a master.
-pub(crate) fn starts_as_master(config: &BrokerConfig) -> bool {
-    let role = RoleState::configured(config);
-    role.role == ReplicaRole::Master && !catch_up::is_needed(config, &role)
 }
 
 /// The replication port. It is bound before the store is opened.

@@ -607,20 +607,12 @@ pub(super) async fn align_by_checksums(
         });
     }
 
-    // Find where the two logs begin to differ. A file that is missing in the middle of this slave's
-    // log counts as a difference.
+    // Find where the two logs begin to differ.
     let master_log = PeerLogClient {
         client: &context.client,
         address,
     };
-    let comparison = match divergence::first_gap_to_refill(store, &master_log, master).await? {
-        Some(gap_start) => {
-            let after_gap = gap_start + store.segment_size()..local_end;
-            divergence::check_intact(&master_log, master, after_gap).await?;
-            CommitLogComparison::SameUntil(gap_start)
-        }
-        None => divergence::compare(store, &master_log, master).await?,
-    };
+    let comparison = divergence::compare(store, &master_log, master).await?;
 
     let logs_overlap = master.min_phy_offset < local_end;
     let has_whole_message = || store.confirm_offset() > local_start;

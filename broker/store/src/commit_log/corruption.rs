@@ -42,6 +42,9 @@ pub struct CorruptionReport {
     pub latest_loss: Option<String>,
     /// The number of consume queue entries that were corrupted, and were rebuilt from the log.
     pub rebuilt_queue_entry_count: u64,
+    /// How often a corrupted index was rebuilt from the log. That is the key index, the timer index
+    /// or the index of the light queues.
+    pub rebuilt_index_count: u64,
     /// The number of bytes that the scrubber has verified.
     pub scrubbed_bytes: u64,
 }
@@ -78,6 +81,8 @@ pub(crate) struct CorruptedRanges {
     totals: Mutex<CorruptionReport>,
     /// How often a reader has been told to wait for a repair.
     wait_count: AtomicU64,
+    /// The range of the latest read that has failed, until the repair task examines it.
+    failed_read: Mutex<Option<Range<u64>>>,
 }
 
 impl CorruptedRanges {
@@ -109,6 +114,30 @@ impl CorruptedRanges {
         if let Some(listener) = self.listener.get() {
             listener();
         }
+    }
+
+    /// Tells the repair task that the disk has failed to read a part of `range`. Does nothing if a
+    /// listed range may be the cause.
+    #[cold]
+    pub(crate) fn report_failed_read(&self, range: Range<u64>) {
+        let is_explained = self
+            .entries_by_start
+            .lock()
+            .range(..range.end)
+            .next_back()
+            .is_some_and(|(_, entry)| entry.end > range.start);
+        if !is_explained && let Some(listener) = self.listener.get() {
+            *self.failed_read.lock() = Some(range);
+            listener();
+        }
+    }
+
+    pub(crate) fn has_failed_read(&self) -> bool {
+        self.failed_read.lock().is_some()
+    }
+
+    pub(crate) fn take_failed_read(&self) -> Option<Range<u64>> {
+        self.failed_read.lock().take()
     }
 
     /// Returns the listed range that contains `position`.

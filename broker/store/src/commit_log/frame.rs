@@ -221,7 +221,6 @@ struct SegmentFrameTable {
     relative_frame_offsets: Option<Vec<u32>>,
     /// How many of [`Self::relative_frame_offsets`] are saved in the sidecar file.
     saved_frame_count: usize,
-    frame_count: usize,
 }
 
 impl SegmentFrameTable {
@@ -397,7 +396,6 @@ impl RaftFramePositionIndex {
                 .ok_or_else(|| StoreError::Damaged(format!("no entry ends at {end}")))?;
 
             inner.last_entry = last_frame.entry_id();
-            segment.frame_count = offsets.len();
             segment.saved_frame_count = saved_count;
             segment.relative_frame_offsets = Some(offsets);
         }
@@ -445,11 +443,9 @@ impl RaftFramePositionIndex {
                 first_entry: entry_id,
                 relative_frame_offsets: Some(Vec::new()),
                 saved_frame_count: 0,
-                frame_count: 0,
             });
         }
         if let Some(segment) = inner.segments.back_mut() {
-            segment.frame_count += 1;
             segment
                 .relative_frame_offsets
                 .get_or_insert_default()
@@ -534,7 +530,6 @@ impl RaftFramePositionIndex {
 
         let kept_count = offsets.partition_point(|o| base + u64::from(*o) < position);
         offsets.truncate(kept_count);
-        segment.frame_count = kept_count;
 
         // The sidecar file caches the segment's frame offsets, and can only be appended to. So if
         // the file lists frames that have now been removed, delete the file. The next save then
@@ -594,13 +589,25 @@ impl RaftFramePositionIndex {
         let end_position = None;
         self.ensure_loaded(&mut inner, segment_index, end_position)?;
 
-        let segment = &inner.segments[segment_index];
+        let segment_count = inner.segments.len();
+        let segment = &mut inner.segments[segment_index];
         let index_in_segment = (index - segment.first_entry.index) as usize;
-        Ok(segment
-            .relative_frame_offsets
-            .as_ref()
-            .and_then(|offsets| offsets.get(index_in_segment))
-            .map(|offset| FrameLocation::At(segment.base_offset + u64::from(*offset))))
+        let offsets = segment.relative_frame_offsets.as_deref();
+        if let Some(offset) = offsets.and_then(|offsets| offsets.get(index_in_segment)) {
+            let position = segment.base_offset + u64::from(*offset);
+            return Ok(Some(FrameLocation::At(position)));
+        }
+
+        // The table ends early, at a corrupted header. Return that header's position, so that the
+        // caller's read lists it for repair. The table is loaded again next time.
+        let has_frames = offsets.is_some_and(|offsets| !offsets.is_empty());
+        let last_position = segment.last_frame_position();
+        if next_segment_index < segment_count {
+            segment.relative_frame_offsets = None;
+        }
+        let last_frame = frame_at(&self.commit_log, last_position)?.filter(|_| has_frames);
+        let position = last_frame.map_or(last_position, |frame| frame.end());
+        Ok(Some(FrameLocation::At(position)))
     }
 
     /// Returns the header of the entry with this `index`, or `None` if the entry is not in the log.
@@ -853,13 +860,13 @@ impl RaftFramePositionIndex {
                 end,
             )?;
             segment.saved_frame_count = saved_count;
-            segment.frame_count = offsets.len();
             segment.relative_frame_offsets = Some(offsets);
         }
         Ok(())
     }
 
-    /// Discards the tables of all segments but the last, so that they are rebuilt from the log.
+    /// Discards the tables of all segments but the last, so that they are rebuilt from the log. The
+    /// last table is corrected instead, because its newest frames may not be written yet.
     fn remove_sidecars(&self) -> Result<(), StoreError> {
         let _files = self.compaction_point_file.lock();
         let mut inner = self.inner.lock();
@@ -868,6 +875,20 @@ impl RaftFramePositionIndex {
             segment.relative_frame_offsets = None;
             segment.saved_frame_count = 0;
             remove_if_exists(&self.commit_log, &self.sidecar_path(segment.base_offset))?;
+        }
+
+        if let Some(segment) = inner.segments.back_mut()
+            && let Some(offsets) = &mut segment.relative_frame_offsets
+        {
+            let base = segment.base_offset;
+            segment.saved_frame_count = 0;
+            remove_if_exists(&self.commit_log, &self.sidecar_path(base))?;
+
+            let (offsets_in_log, _) =
+                load_table(&self.commit_log, base, segment.first_entry.index, None)?;
+            for (offset, correct) in offsets.iter_mut().zip(offsets_in_log) {
+                *offset = correct;
+            }
         }
         Ok(())
     }
@@ -906,12 +927,9 @@ fn list_segment_tables(
             first_entry: first_frame.entry_id(),
             relative_frame_offsets: None,
             saved_frame_count: 0,
-            frame_count: 0,
         });
     }
 
-    // Check the order, and derive each segment's frame count from the first index of the next
-    // segment. The last segment has no successor, so its count stays 0.
     for i in 1..tables.len() {
         let previous_index = tables[i - 1].first_entry.index;
         let index = tables[i].first_entry.index;
@@ -921,7 +939,6 @@ fn list_segment_tables(
                 file_name(tables[i].base_offset)
             )));
         }
-        tables[i - 1].frame_count = (index - previous_index) as usize;
     }
     Ok(tables)
 }
@@ -1081,13 +1098,7 @@ pub(crate) struct RaftCompactionPointFile {
 impl RaftCompactionPointFile {
     fn open(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Self, StoreError> {
         let path = dir.join(COMPACTED_FILE);
-        let (last_compacted, next_phy_offset) = match DoubleBufferedFile::read(&path) {
-            Ok(Some(bytes)) => Self::decode(&bytes),
-            Ok(None) => Some(Default::default()),
-            Err(e) if e.kind() == io::ErrorKind::InvalidData => None,
-            Err(e) => return Err(StoreError::io("read", path, e)),
-        }
-        .ok_or_else(|| StoreError::Damaged(format!("{} is damaged", path.display())))?;
+        let (last_compacted, next_phy_offset) = Self::read(dir)?;
 
         let mut compacted = Self {
             file: DoubleBufferedFile::new(Arc::clone(disk), path.clone()),
@@ -1098,6 +1109,18 @@ impl RaftCompactionPointFile {
         // Write the file again, because the previous process may have failed to sync it.
         compacted.save(last_compacted, next_phy_offset)?;
         Ok(compacted)
+    }
+
+    /// Returns the last deleted entry of the log in `dir`, and the position of the entry after it.
+    pub(crate) fn read(dir: &Path) -> Result<(RaftEntryId, u64), StoreError> {
+        let path = dir.join(COMPACTED_FILE);
+        let point = match DoubleBufferedFile::read(&path) {
+            Ok(Some(bytes)) => Self::decode(&bytes),
+            Ok(None) => Some(Default::default()),
+            Err(e) if e.kind() == io::ErrorKind::InvalidData => None,
+            Err(e) => return Err(StoreError::io("read", path, e)),
+        };
+        point.ok_or_else(|| StoreError::Damaged(format!("{} is damaged", path.display())))
     }
 
     fn decode(bytes: &[u8]) -> Option<(RaftEntryId, u64)> {

@@ -422,7 +422,8 @@ impl<'a> StoredRecord<'a> {
         if self.topic != SCHEDULE_TOPIC {
             return tags_hash;
         }
-        let Some(level) = self.property("DELAY").and_then(|v| v.parse::<i64>().ok()) else {
+        let level_text = self.property("DELAY");
+        let Some(level) = level_text.and_then(|text| text.trim().parse::<i64>().ok()) else {
             return tags_hash;
         };
         if level <= 0 {
@@ -444,12 +445,21 @@ impl<'a> StoredRecord<'a> {
 
 /// Returns the value of a property. Each entry of `properties` is a name, the byte 1, a value and
 /// the byte 2. As in upstream's parser, entries without a separator or with an empty value are
-/// ignored.
+/// ignored, and the last of several values wins. Apache's broker stores a message of a batch with
+/// two values of `UNIQ_KEY`.
 pub(crate) fn property<'a>(properties: &'a [u8], name: &str) -> Option<Cow<'a, str>> {
-    properties.split(|b| *b == 2).find_map(|entry| {
-        let value = entry.strip_prefix(name.as_bytes())?.strip_prefix(&[1])?;
-        (!value.is_empty()).then(|| String::from_utf8_lossy(value))
-    })
+    let mut entry_end = properties.len();
+    let separators = memchr::memrchr_iter(2, properties);
+    for entry_start in separators.map(|position| position + 1).chain([0]) {
+        let entry = &properties[entry_start..entry_end];
+        if let Some([1, value @ ..]) = entry.strip_prefix(name.as_bytes())
+            && !value.is_empty()
+        {
+            return Some(String::from_utf8_lossy(value));
+        }
+        entry_end = entry_start.saturating_sub(1);
+    }
+    None
 }
 
 /// Whether `entry`, one name-value pair of a record's properties, has the name `name`.

@@ -42,6 +42,8 @@ pub(crate) fn scan(
         && let Some(segment) = log.at(position)
     {
         if segment.is_missing {
+            log.corrupted_ranges
+                .mark_skipped(segment.base_offset..segment.end());
             position = segment.end();
             continue;
         }
@@ -302,8 +304,8 @@ impl CommitLogScanBuffer<'_> {
 }
 
 /// Whether a scan can start at `position`. That is the case if a complete record or Raft frame
-/// starts there. If the padding at the end of a segment starts there, the start of the next segment
-/// is checked instead.
+/// starts there. If the padding at the end of a segment or a missing file starts there, the start of
+/// the next segment is checked instead.
 pub(crate) fn is_valid_scan_start(
     log: &CommitLogSegments,
     position: u64,
@@ -312,6 +314,9 @@ pub(crate) fn is_valid_scan_start(
     let Some(segment) = log.at(position) else {
         return Ok(false);
     };
+    if segment.is_missing && position == segment.base_offset {
+        return is_valid_scan_start(log, segment.end());
+    }
     let bytes_left_in_segment = segment.end() - position;
 
     // The head of a record is its size and its magic.

@@ -2,8 +2,10 @@
 //! position of its first byte.
 //!
 //! If a file in the middle of the log is missing, a placeholder replaces it. A placeholder is a
-//! [`CommitLogSegment`] that has no name on disk and contains one blank record, which all readers
-//! of the log skip. The missing file can be put back while the broker is stopped.
+//! [`CommitLogSegment`] that has no name on disk. It contains only zeros, so it is repaired like any
+//! other corrupted range, which creates the file again. If no member has a copy, the placeholder gets
+//! one blank record, which all readers skip. The file can then still be put back while the broker is
+//! stopped.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -15,13 +17,12 @@ use runtime::descriptors::LongLivedFile;
 use runtime::sync::{Mutex, RwLock};
 
 use crate::commit_log::corruption::CorruptedRanges;
-use crate::commit_log::record::blank;
-use crate::error::{ReadErrorLogger, StoreError};
+use crate::error::{ReadErrorLogger, StoreError, is_device_error};
 use crate::fs::disk::{Disk, create_empty, open_existing, open_read_only, write_all_at, zero_from};
 
 /// The page cache stores a file in pages of this size, or in larger ones of up to [`LARGEST_PAGE`]
 /// bytes. Each page is aligned to its size, and can only be evicted as a whole.
-const PAGE: u64 = 4096;
+pub(crate) const PAGE: u64 = 4096;
 pub(crate) const LARGEST_PAGE: u64 = 2 << 20;
 
 /// The maximum number of consecutive log files that may be missing. If a gap seems larger, the
@@ -226,38 +227,89 @@ impl CommitLogSegments {
         self.known_frames_end.store(position, Ordering::Release);
     }
 
-    /// Checks for missing or truncated files before recovery.
+    /// Checks for missing or truncated files before recovery. Lists each missing file for repair, and
+    /// extends a truncated file with zeros, which readers then find to be corrupted.
     ///
-    /// If this broker is a member of a dledger group (`is_member`), such a file is an error,
-    /// because the member would claim to have entries that it has lost. Any other broker only logs
-    /// the loss. It also extends a truncated file to its full length, so that readers skip the lost
-    /// messages.
+    /// If this broker is a member of a dledger group (`is_member`), a missing file is an error,
+    /// because the member could not tell which entries its log has.
     pub(crate) fn check_complete(&self, is_member: bool) -> Result<(), StoreError> {
         for segment in self.all() {
+            let path = segment.path.display();
+            if segment.is_missing && is_member {
+                return Err(StoreError::Damaged(format!(
+                    "the log file {path} of this member of a dledger group is missing, and no other member has provided a copy: \
+                     put it back, or empty this member's store directory, so that it copies everything from its leader"
+                )));
+            }
+
             let io = |e| StoreError::io("extend", &segment.path, e);
-            let length = self.disk.file_len(&segment.file).map_err(io)?;
             let problem = if segment.is_missing {
+                let range = segment.base_offset..segment.end();
+                self.corrupted_ranges.add(range, &segment.path);
                 "is missing"
-            } else if length < segment.size {
+            } else if self.disk.file_len(&segment.file).map_err(io)? < segment.size {
+                self.disk.set_len(&segment.file, segment.size).map_err(io)?;
                 "lost its end"
             } else {
                 continue;
             };
-
-            let path = segment.path.display();
-            if is_member {
-                return Err(StoreError::Damaged(format!(
-                    "the log file {path} of this member of a dledger group {problem}: put it back, or empty this member's store \
-                     directory, so that it copies everything from its leader"
-                )));
-            }
             tracing::error!(
-                "the commit log file {path} {problem}: the messages in it are skipped; to restore them, put the file back from a \
-                 copy while the broker is stopped"
+                "the commit log file {path} {problem}: its messages are skipped unless another broker of the group has them; \
+                 you can also put the file back from a copy while the broker is stopped"
             );
-            self.disk.set_len(&segment.file, segment.size).map_err(io)?;
         }
         Ok(())
+    }
+
+    /// Adds placeholders for the files that are missing between `start` and the first file.
+    pub(crate) fn extend_back_to(&self, start: u64) -> Result<(), StoreError> {
+        let missing_count = self.min_offset().saturating_sub(start) / self.segment_size;
+        if missing_count > MAX_MISSING {
+            return Ok(());
+        }
+
+        for _ in 0..missing_count {
+            let base_offset = self.min_offset() - self.segment_size;
+            let placeholder = placeholder_segment(&self.dir, base_offset, self.segment_size)?;
+            self.segments.write().insert(0, Arc::new(placeholder));
+            self.min_offset.store(base_offset, Ordering::Release);
+        }
+        Ok(())
+    }
+
+    /// Replaces a placeholder by a file of zeros, and returns the new segment.
+    ///
+    /// The file gets the modification time of the next file. Retention deletes files in order, so a
+    /// newer time would keep all later files from expiring.
+    pub(crate) fn recreate(
+        &self,
+        placeholder: &CommitLogSegment,
+    ) -> Result<Arc<CommitLogSegment>, StoreError> {
+        let _creating = self.create_lock.lock();
+        let segment = Arc::new(self.create(placeholder.base_offset)?);
+
+        let later_segments = self.all().into_iter();
+        let next_modified = later_segments
+            .filter(|later| later.base_offset > segment.base_offset)
+            .find_map(|later| self.disk.metadata(&later.path).ok()?.modified().ok());
+        if let Some(modified) = next_modified {
+            // Ignore an error. Its only effect is that the file expires later.
+            let _ = segment.file.set_modified(modified);
+        }
+
+        let mut segments = self.segments.write();
+        let slot = segments
+            .iter_mut()
+            .find(|slot| slot.base_offset == segment.base_offset);
+        if let Some(slot) = slot {
+            *slot = Arc::clone(&segment);
+            return Ok(segment);
+        }
+
+        drop(segments);
+        segment.remove(&*self.disk)?;
+        let reason = "the file has expired during its repair";
+        Err(StoreError::Invalid(reason.to_owned()))
     }
 
     /// The placeholders of the files that are missing in the middle of the log, in order.
@@ -439,13 +491,17 @@ impl CommitLogSegments {
         pieces: impl Iterator<Item = (u64, impl AsRef<[u8]>)>,
         is_segment_full: bool,
     ) -> io::Result<()> {
-        let modified = self.disk.metadata(&segment.path)?.modified()?;
+        let modified = if is_segment_full && !segment.is_missing {
+            Some(self.disk.metadata(&segment.path)?.modified()?)
+        } else {
+            None
+        };
         for (position, bytes) in pieces {
             let file_offset = position - segment.base_offset;
             write_all_at(&*self.disk, &segment.file, bytes.as_ref(), file_offset)?;
         }
 
-        if is_segment_full {
+        if let Some(modified) = modified {
             // Ignore an error. Its only effect is that the file expires later.
             let _ = segment.file.set_modified(modified);
         }
@@ -563,8 +619,19 @@ impl CommitLogSegments {
         segments.pop()
     }
 
-    /// Reads from one segment into `buffer`. Returns the number of bytes read.
+    /// Reads from one segment into `buffer`. Returns the number of bytes read. If the disk cannot
+    /// read the bytes, the task that repairs the log is told.
     pub(crate) fn read(&self, position: u64, buffer: &mut [u8]) -> io::Result<usize> {
+        let range = position..position + buffer.len() as u64;
+        self.read_unreported(position, buffer).inspect_err(|error| {
+            if is_device_error(error) {
+                self.corrupted_ranges.report_failed_read(range);
+            }
+        })
+    }
+
+    /// Like [`Self::read`], but does not report a failure for repair.
+    pub(crate) fn read_unreported(&self, position: u64, buffer: &mut [u8]) -> io::Result<usize> {
         let Some(segment) = self.at(position) else {
             return Ok(0);
         };
@@ -612,7 +679,10 @@ fn open_segments(
     for (i, &(base_offset, length)) in files.iter().enumerate() {
         let is_last = i + 1 == files.len();
         if length == 0 && !is_last {
-            // Treat an empty file in the middle as missing.
+            // Treat an empty file as missing. If it is the first file, no gap reveals that below.
+            if segments.is_empty() {
+                segments.push(Arc::new(placeholder_segment(dir, base_offset, size)?));
+            }
             continue;
         }
 
@@ -659,8 +729,7 @@ fn open_segments(
     Ok(segments)
 }
 
-/// Creates a segment that stands in for a missing file of the log. The segment holds a single blank
-/// record of `size` bytes.
+/// Creates a segment that stands in for a missing file of the log. The segment holds `size` zeros.
 fn placeholder_segment(
     dir: &Path,
     base_offset: u64,
@@ -680,7 +749,6 @@ fn placeholder_segment(
         .and_then(|file| {
             fs::remove_file(&temporary_path)?;
             file.set_len(size)?;
-            std::os::unix::fs::FileExt::write_all_at(&file, &blank(size), 0)?;
             Ok(file)
         })
         .map_err(|e| StoreError::io("stand in for", &path, e))?;
@@ -798,7 +866,7 @@ mod tests {
 
         let mut bytes = [1; 16];
         assert_eq!(segments.read(4096, &mut bytes).unwrap(), 16);
-        assert_eq!(bytes[..8], blank(4096));
+        assert_eq!(bytes, [0; 16]);
 
         // Retention and truncation must work even though one segment's file is missing.
         fs::remove_dir(log.join(file_name(4096))).unwrap();

@@ -357,6 +357,18 @@ impl<'a> LogVerifier<'a> {
         })
     }
 
+    /// Returns the corrupted spans that start in `range`. An item should start at its start.
+    pub(crate) fn corrupted_spans(&mut self, range: Range<u64>) -> io::Result<Vec<Range<u64>>> {
+        let mut corrupted = Vec::new();
+        let mut position = range.start;
+        while position < range.end {
+            let span = self.span_at(position)?;
+            position = span.range.end;
+            corrupted.extend((!span.is_intact).then_some(span.range));
+        }
+        Ok(corrupted)
+    }
+
     /// Returns the first position in `range` at which an intact item starts. The range must lie
     /// within one segment.
     pub(crate) fn find_item(&mut self, range: Range<u64>) -> io::Result<Option<u64>> {

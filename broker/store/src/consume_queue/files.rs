@@ -87,12 +87,17 @@ impl QueueFlushState {
                 inner.cached_tail_start_offset += 1;
             }
 
-            if inner.cached_tail_units.is_empty() {
-                // Free the allocation, too.
-                inner.cached_tail_units = VecDeque::new();
-            }
+            release_spare_capacity(&mut inner.cached_tail_units);
             !inner.cached_tail_units.is_empty()
         });
+    }
+}
+
+/// Shrinks a cache that is less than a quarter full, so that a burst of messages leaves no memory
+/// behind. An empty cache keeps no allocation at all.
+fn release_spare_capacity(units: &mut VecDeque<CqUnit>) {
+    if units.capacity() > 4 * units.len() {
+        units.shrink_to(2 * units.len());
     }
 }
 
@@ -249,11 +254,11 @@ impl ConsumeQueueStore {
 
             let create_if_missing = true;
             let file = self.file(queue, file_start, create_if_missing)?;
-            let is_new_file = !queue
-                .inner
-                .lock()
-                .file_start_positions
-                .contains(&file_start);
+            let (is_new_file, previous_checksum) = {
+                let inner = queue.inner.lock();
+                let is_new_file = !inner.file_start_positions.contains(&file_start);
+                (is_new_file, inner.last_block_checksum)
+            };
 
             // If the queue starts in the middle of a new file, pad the start of the file with
             // filler units.
@@ -277,8 +282,16 @@ impl ConsumeQueueStore {
                 queue.dir.join(file_name(file_start)),
             ));
 
+            let checksum = self.checksum_written_units(
+                queue,
+                (first_unit_position / UNIT as u64) as i64,
+                &flush_state.encode_buffer,
+                previous_checksum,
+            );
+
             // Record the new file and the written units in the queue's state.
             let mut inner = queue.inner.lock();
+            inner.last_block_checksum = checksum;
             if is_new_file {
                 // If the queue has skipped whole files to get here, its older files are no longer
                 // used.
@@ -656,5 +669,25 @@ impl ConsumeQueueStore {
         let has_newer_file = file_starts.len() > 1;
         let is_expired = has_newer_file && file_starts[0] + self.file_size <= min_position;
         is_expired.then(|| file_starts.remove(0))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_cache_of_a_queue_shrinks_with_its_content() {
+        let unit = CqUnit {
+            phy_offset: 0,
+            size: 1,
+            tags_code: 0,
+        };
+        let mut units = VecDeque::from(vec![unit; 1_024]);
+        for (len, capacity) in [(256, 1_024), (255, 510), (1, 2), (0, 0)] {
+            units.truncate(len);
+            release_spare_capacity(&mut units);
+            assert_eq!(units.capacity(), capacity, "{len}");
+        }
     }
 }

@@ -10,6 +10,7 @@
 
 mod entry;
 mod journal;
+mod rebuild;
 mod table;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -168,6 +169,16 @@ impl LightQueueStateTable {
         }
     }
 
+    /// Takes over the handles of `former`, and gives them the offsets of this table.
+    fn adopt_handles(&mut self, former: &mut Self) {
+        let handles = former.handles_oldest_first.drain(..);
+        for handle in handles.filter(|handle| !handle.is_deleted()) {
+            self.queues_by_name.get_or_default(handle.topic()).handle = Some(handle.clone());
+            self.update(handle.topic(), |_| {});
+            self.handles_oldest_first.push_back(handle);
+        }
+    }
+
     /// Frees the oldest *handle* of a light queue. A handle is an in-memory copy of the queue's
     /// offsets, and is needed only while the queue is in use.
     ///
@@ -229,7 +240,7 @@ impl LightQueueState {
 
 impl LightQueueIndex {
     /// Opens the index: reads the saved table of queue heads, and replays the newer journal
-    /// entries. If the table or the journal is damaged, the index starts empty, and
+    /// entries. If the table or the journal is damaged or unreadable, the index starts empty, and
     /// [`Self::indexed_until`] returns 0.
     pub(crate) fn open(
         dir: PathBuf,
@@ -244,7 +255,10 @@ impl LightQueueIndex {
             snapshot_progress: Mutex::default(),
             queue_states: Mutex::default(),
         };
-        index.load()?;
+        match index.load() {
+            Err(error) if error.is_device_error() => index.reset_for_rebuild()?,
+            result => result?,
+        }
 
         // If the index already has light queues that do not belong to lite topics, keep indexing
         // such queues even if `enable_lmq` is off now. Otherwise these queues would look empty, and
@@ -366,6 +380,19 @@ impl LightQueueIndex {
     /// Call this once for each record, in the order of the log.
     pub(crate) fn push(&self, queue_name: &str, offset: i64, unit: CqUnit, timestamp: i64) {
         let log_point = CommitLogPoint::at(unit.phy_offset as u64);
+        self.push_at(log_point, queue_name, offset, unit, timestamp);
+    }
+
+    /// Like [`Self::push`], but also for a filler, which has no position of its own.
+    #[inline]
+    fn push_at(
+        &self,
+        log_point: CommitLogPoint,
+        queue_name: &str,
+        offset: i64,
+        unit: CqUnit,
+        timestamp: i64,
+    ) {
         let mut states = self.queue_states.lock();
         states.dispatched_until = log_point;
 
@@ -636,8 +663,6 @@ fn find_unit_in_journal(
 
     Err(io::Error::new(
         io::ErrorKind::InvalidData,
-        format!(
-            "unit {target_offset} has just been removed, or is damaged: if this persists, stop the broker and delete the directory {DIRECTORY}"
-        ),
+        format!("unit {target_offset} has just been removed, or is damaged"),
     ))
 }

@@ -28,6 +28,7 @@ impl ConsumeQueueStore {
 
         let queue = Arc::new(self.new_queue(topic, queue_id));
         self.recover(&queue)?;
+        self.load_last_block_checksum(&queue);
 
         // The queue should still have the range of offsets that it had at the last checkpoint. If
         // units are missing at the start or at the end of that range, rebuild them from the log.
@@ -218,29 +219,29 @@ impl ConsumeQueueStore {
                     break;
                 }
 
-                // Keep the unit if it is the record that has changed since the checkpoint, or was
-                // given up. Otherwise a new message would get the same offset.
-                let position = unit.phy_offset as u64;
-                let is_record_gone = || {
-                    with_verifier(&self.log, position + MAX_ITEM_BYTES, |verifier| {
-                        verifier.is_corrupted_or_lost(position)
-                    })
-                };
-                if end <= checkpointed_end && (unit.is_filler() || (is_in_log && is_record_gone()?))
-                {
+                // Keep the unit if it is the record that has changed, because a new message would
+                // otherwise get the same offset. That is known for a unit of the checkpoint. A later
+                // unit is kept only if its record is corrupted although it was synced.
+                let is_checkpointed = end <= checkpointed_end;
+                if is_checkpointed && unit.is_filler() {
                     break;
                 }
 
-                // There is no checkpoint shortly after a topic was deleted. A synced record cannot
-                // be torn, so keep its unit in that case too.
+                let position = unit.phy_offset as u64;
                 let synced_end = self.log.known_min_end().max(self.log.known_frames_end());
-                let is_record_corrupted = || {
-                    with_verifier(&self.log, position + MAX_ITEM_BYTES, |verifier| {
-                        verifier.span_around(position).map(|span| !span.is_intact)
-                    })
-                };
-                if is_in_log && unit.end() <= synced_end && is_record_corrupted()? {
-                    break;
+                if is_in_log && (is_checkpointed || unit.end() <= synced_end) {
+                    let has_record_changed =
+                        with_verifier(&self.log, position + MAX_ITEM_BYTES, |verifier| {
+                            let span = verifier.span_around(position)?;
+                            io::Result::Ok(
+                                !span.is_intact
+                                    || (is_checkpointed
+                                        && verifier.is_padding_or_filler(&span.range)?),
+                            )
+                        })?;
+                    if has_record_changed {
+                        break;
+                    }
                 }
             }
             end -= 1;

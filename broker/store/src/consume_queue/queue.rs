@@ -37,6 +37,9 @@ pub(super) struct ConsumeQueueInner {
     pub(super) written_until_queue_offset: i64,
     /// The byte position within the queue at which each of its files starts, in ascending order.
     pub(super) file_start_positions: Vec<u64>,
+    /// The [checksum](super::checksums) of the written units in the last block. It matches nothing
+    /// if this process has neither written nor verified the start of that block.
+    pub(super) last_block_checksum: u64,
 }
 
 impl ConsumeQueue {

@@ -9,11 +9,11 @@ use crate::commit_log::segment::file_name;
 use crate::fs::disk::RealDisk;
 use crate::timer::{
     ApacheTimerWheelFiles, TimerCheckpoint, TimerDeliveryProgress, TimerIndex, TimerIndexEntry,
-    TimerProgressFiles,
+    TimerIndexSummary, TimerProgressFiles,
 };
 
 /// Size of an entry of the timer index without its CRC.
-const ENTRY: usize = 28;
+const ENTRY: usize = 36;
 const WHEEL_SLOT: usize = 32;
 
 /// Reads our timer files. The input has three parts: the delivery progress, 8 bytes for the name of
@@ -29,13 +29,14 @@ pub fn timers(bytes: &[u8]) {
 
     let root = temp_dir();
     let dir = root.path();
-    let newest = [progress, &[0; TimerCheckpoint::LEN]].concat();
+    let empty_summary = [0; 16];
+    let newest = with_crc(&[progress, &[0; TimerCheckpoint::LEN], &empty_summary].concat());
     write(&dir.join("newest"), &newest);
     let file: Vec<u8> = entries.chunks(ENTRY).flat_map(with_crc).collect();
     write(&dir.join(file_name(u64::from_be_bytes(*name))), &file);
 
     let opened = TimerProgressFiles::open(Arc::new(RealDisk), dir, None);
-    let Ok((_, Some(stored))) = opened else {
+    let Ok((_, Some((stored, _)))) = opened else {
         panic!("any bytes are a progress");
     };
     assert_eq!(stored.encode(), progress);
@@ -49,7 +50,8 @@ pub fn timers(bytes: &[u8]) {
 /// Opens the timer index and adds `entries` to it. Also adds a duplicate of each entry that the
 /// index already has. Then takes all entries out of the index.
 fn use_index(dir: &Path, from_ms: i64, mut entries: Vec<TimerIndexEntry>) -> io::Result<()> {
-    let mut index = TimerIndex::open(Arc::new(RealDisk), dir.to_owned(), from_ms)?;
+    let summary = TimerIndexSummary::default();
+    let mut index = TimerIndex::open(Arc::new(RealDisk), dir.to_owned(), from_ms, summary)?;
     entries.extend(index.entries_stored_only_in(from_ms, 0..u64::MAX)?);
     index.add(&entries)?;
     index.for_each(from_ms, |_| Ok(()))?;
@@ -94,7 +96,7 @@ mod tests {
         fn any_timers(progress in vec(field(), 16), name in prop_oneof![Just([0; 8]), field()], entries in vec((field(), field(), 0..5u32), 0..6)) {
             let mut bytes = [progress.concat(), name.to_vec()].concat();
             for (due, position, kind) in entries {
-                bytes.extend([&due[..], &position, &[0; 8], &kind.to_be_bytes()].concat());
+                bytes.extend([&due[..], &position, &[0; 8], &kind.to_be_bytes(), &position].concat());
             }
             super::timers(&bytes);
         }

@@ -1,12 +1,11 @@
 //! Makes the index of the light queues match the log.
 
 use super::ignore_disk_full;
-use crate::commit_log::lmq;
-use crate::commit_log::record::{self, StoredRecord};
+use crate::commit_log::record::StoredRecord;
 use crate::commit_log::scan::scan;
 use crate::commit_log::segment::CommitLogSegments;
 use crate::config::StoreConfig;
-use crate::consume_queue::{ConsumeQueueStore, CqUnit};
+use crate::consume_queue::ConsumeQueueStore;
 use crate::error::StoreError;
 
 /// Prepares the light queues for recovery's replay of the log, which begins at the log position
@@ -71,35 +70,7 @@ pub(super) fn dispatch(
     config: &StoreConfig,
 ) -> Result<(), StoreError> {
     let light_index = &queues.light_queue_index;
-
-    // The record's properties name its light queues, each with the record's offset in that queue.
-    // In a removal record, each offset is the marker `REMOVED`, which makes `push` below remove the
-    // queue.
-    let mut queue_names_and_offsets = lmq::lmq_offsets(record);
-
-    // A record can also be sent directly to a light queue. The record's topic is then the name of
-    // that queue.
-    let is_sent_to_light_queue = light_index.owns(record.topic)
-        && record.queue_id == 0
-        && record::enters_queue(record.sys_flag);
-    if is_sent_to_light_queue {
-        queue_names_and_offsets.insert(0, (record.topic.to_owned(), record.queue_offset));
-    }
-    if queue_names_and_offsets.is_empty() {
-        return Ok(());
-    }
-
-    let unit = CqUnit {
-        phy_offset: record.phy_offset as i64,
-        size: record.size as i32,
-        tags_code: record.tags_code(&config.delay_levels_ms),
-    };
-    for (queue_name, offset) in queue_names_and_offsets
-        .iter()
-        .filter(|(queue_name, _)| light_index.owns(queue_name))
-    {
-        light_index.push(queue_name, *offset, unit, record.store_timestamp);
-    }
+    light_index.push_record(record, &config.delay_levels_ms);
 
     // Write the index if many entries are in memory. On a full disk, they simply stay in memory.
     ignore_disk_full(light_index.write_if_large())

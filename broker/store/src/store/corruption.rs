@@ -54,6 +54,14 @@ impl MessageStore {
         self.log.corrupted_ranges.has_pending_gaps()
     }
 
+    /// Logs and counts the rebuild of a corrupted index, whose files are in `directory`.
+    pub fn report_rebuilt_index(&self, directory: &std::path::Path) {
+        tracing::warn!(path = %directory.display(), "a corrupted index is rebuilt from the log");
+        self.log
+            .corrupted_ranges
+            .count(|totals| totals.rebuilt_index_count += 1);
+    }
+
     /// Counts the reads that have failed because their records await repair.
     pub fn repair_wait_count(&self) -> u64 {
         self.log.corrupted_ranges.wait_count()
@@ -237,7 +245,7 @@ impl MessageStore {
     }
 
     /// Reads units like [`ConsumeQueueStore::units`], but first rebuilds units that are obviously
-    /// corrupted: those that are zeroed, and those that are out of order.
+    /// corrupted: those that are missing or zeroed, and those that are out of order.
     ///
     /// [`ConsumeQueueStore::units`]: crate::consume_queue::ConsumeQueueStore::units
     pub(super) fn checked_units(
@@ -248,12 +256,20 @@ impl MessageStore {
         out: &mut Vec<CqUnit>,
     ) -> io::Result<()> {
         let original_len = out.len();
+        if queue.is_light_queue {
+            return self.light_queue_units(queue, offset, count, out);
+        }
+
+        // Check this before the read, because a unit that is added after the read is not missing.
+        let expects_units = count > 0 && offset < queue.max_offset();
         self.queues.units(queue, offset, count, out)?;
-        let Some(index) = first_implausible(&out[original_len..]) else {
+        let is_file_incomplete = expects_units && out.len() == original_len;
+        let first_missing = is_file_incomplete.then_some(0);
+        let Some(index) = first_missing.or_else(|| first_implausible(&out[original_len..])) else {
             return Ok(());
         };
         let corrupted_offset = offset + index as i64;
-        if queue.is_light_queue || corrupted_offset < queue.min_offset() {
+        if corrupted_offset < queue.min_offset() {
             return Ok(());
         }
 
@@ -271,7 +287,7 @@ impl MessageStore {
     pub(super) fn rebuild_units(&self, queue: &ConsumeQueue, offset: i64) -> io::Result<()> {
         let truncation_count = self.log.truncation_count();
         let queue_offsets = queue.min_offset()..queue.max_offset();
-        if !queue_offsets.contains(&offset) {
+        if queue.is_deleted() || !queue_offsets.contains(&offset) {
             return Ok(());
         }
 
@@ -430,7 +446,7 @@ impl MessageStore {
 
     /// Logs the corrections that were made in a queue, and counts the rebuilt entries. Each
     /// correction has a queue offset and the new entry, which is a filler if the message is lost.
-    fn report_corrections(&self, queue: &ConsumeQueue, corrections: &[(i64, CqUnit)]) {
+    pub(super) fn report_corrections(&self, queue: &ConsumeQueue, corrections: &[(i64, CqUnit)]) {
         let topic = queue.topic();
         let queue_id = queue.queue_id();
         let (lost, rebuilt): (Vec<_>, Vec<_>) =

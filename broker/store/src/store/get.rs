@@ -697,7 +697,15 @@ impl<'a> QueueScan<'a> {
             return ControlFlow::Break(ScanStop::NotInMemory);
         }
 
-        if let Err(error) = self.store.checked_units(self.queue, offset, count, units) {
+        let result = match self.request.filter {
+            MessageFilter::Tags(_) | MessageFilter::ExactTags(..) => {
+                self.store.verified_units(self.queue, offset, count, units)
+            }
+            MessageFilter::All | MessageFilter::Properties(_) => {
+                self.store.checked_units(self.queue, offset, count, units)
+            }
+        };
+        if let Err(error) = result {
             tracing::error!(topic, queue_id = self.request.queue_id, %error, "a consume queue cannot be read");
             if self.result.message_count == 0 {
                 self.result.status = GetMessageStatus::ServiceNotAvailable;
@@ -902,7 +910,7 @@ impl<'a> QueueScan<'a> {
         let offset = self.result.next_begin_offset;
         let has_expired = phy_offset < store.log.min_offset()
             && (self.queue.is_light_queue || !store.has_predecessor(self.queue, offset));
-        if has_expired || store.log.is_lost(phy_offset) {
+        if has_expired {
             return ControlFlow::Continue(RecordCopy::Missing);
         }
 
@@ -915,6 +923,10 @@ impl<'a> QueueScan<'a> {
         };
         match is_lost {
             Ok(true) => return ControlFlow::Continue(RecordCopy::Missing),
+            // The entries for a missing file are kept, because that file can still be put back.
+            Ok(false) if store.log.is_lost(phy_offset) => {
+                return ControlFlow::Continue(RecordCopy::Missing);
+            }
             Ok(false) if !self.queue.is_light_queue => {
                 if let Err(error) = store.rebuild_units(self.queue, offset) {
                     let logger = &store.log.read_error_logger;

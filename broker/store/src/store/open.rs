@@ -311,7 +311,7 @@ fn restore_timer_progress(config: &StoreConfig, disk: &dyn Disk) -> Result<(), S
 
 /// Locks the directories of the store and of its log, and checks that this broker can open the
 /// store.
-fn lock_and_check(config: &StoreConfig) -> Result<StoreDirLock, StoreError> {
+pub(super) fn lock_and_check(config: &StoreConfig) -> Result<StoreDirLock, StoreError> {
     let root = &config.root;
     fs::create_dir_all(root).map_err(|e| StoreError::io("create", root, e))?;
     let mut store_dir_lock = lock(root)?;
@@ -377,6 +377,10 @@ fn open_queues(
     disk: &Arc<dyn Disk>,
     log: &Arc<CommitLogSegments>,
 ) -> Result<ConsumeQueueStore, StoreError> {
+    // A crash may have interrupted the rebuild of an index.
+    let unfinished_index = config.root.join(super::rebuild::DIRECTORY);
+    let _ = crate::consume_queue::remove_directory(&**disk, &unfinished_index);
+
     let light_index = LightQueueIndex::open(
         config.root.join(light::DIRECTORY),
         log.segment_size() / JOURNAL_FILES_PER_SEGMENT,

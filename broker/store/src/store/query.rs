@@ -185,7 +185,19 @@ impl MessageStore {
             return Ok(false);
         };
         let unit = self.read_unit(&queue, record.queue_offset)?;
-        Ok(unit.is_some_and(|unit| is_unit_of(unit, record)))
+        if unit.is_some_and(|unit| is_unit_of(unit, record)) {
+            return Ok(true);
+        }
+
+        // It may be the entry that is wrong. Verifying it rebuilds it in that case.
+        let offset = record.queue_offset;
+        let mut units = Vec::with_capacity(1);
+        if (queue.min_offset()..queue.max_offset()).contains(&offset) {
+            let errors = &self.log.read_error_logger;
+            self.verified_units(&queue, offset, 1, &mut units)
+                .map_err(|error| errors.of_queue(queue.topic(), queue.queue_id(), error))?;
+        }
+        Ok(units.pop().is_some_and(|unit| is_unit_of(unit, record)))
     }
 
     /// Fails if `phy_offset` lies in a corrupted range that awaits repair. Only ranges that are
@@ -369,17 +381,9 @@ impl MessageStore {
     ///
     /// If a file cannot be read now.
     pub fn bodyless_record_at(&self, phy_offset: u64) -> Result<Option<Vec<u8>>, ReadError> {
-        let mut read_error = None;
-        let bodyless = self.read_around_body(phy_offset, |position, len, out| {
-            let result = self.read_if_present(position, len, out);
-            result.unwrap_or_else(|error| {
-                read_error = Some(error);
-                false
-            })
-        });
-        let Some(bodyless) = bodyless else {
+        let Some(bodyless) = self.read_bodyless(phy_offset)? else {
             self.check_not_awaiting_repair(phy_offset)?;
-            return read_error.map_or(Ok(None), Err);
+            return Ok(None);
         };
 
         let record = parse_bodyless(&bodyless.bytes, phy_offset, bodyless.stored_size);
@@ -392,6 +396,34 @@ impl MessageStore {
             return Ok(None);
         }
         Ok(Some(bodyless.bytes))
+    }
+
+    /// Returns the correct unit for the record at `phy_offset`. Returns `None` unless a record of
+    /// `queue` with an intact header starts there.
+    pub(super) fn unit_of_record(
+        &self,
+        queue: &ConsumeQueue,
+        phy_offset: u64,
+    ) -> Result<Option<CqUnit>, ReadError> {
+        let bodyless = self.read_bodyless(phy_offset)?;
+        Ok(bodyless.and_then(|bodyless| {
+            let record = parse_bodyless(&bodyless.bytes, phy_offset, bodyless.stored_size)?;
+            let is_correct = bodyless.header_check != HeaderCheck::Corrupted
+                && record.offset_in(queue.topic(), queue.queue_id()).is_some();
+            is_correct.then(|| CqUnit::of(&record, &self.config.delay_levels_ms))
+        }))
+    }
+
+    fn read_bodyless(&self, phy_offset: u64) -> Result<Option<BodylessRecord>, ReadError> {
+        let mut read_error = None;
+        let bodyless = self.read_around_body(phy_offset, |position, len, out| {
+            let result = self.read_if_present(position, len, out);
+            result.unwrap_or_else(|error| {
+                read_error = Some(error);
+                false
+            })
+        });
+        read_error.map_or(Ok(bodyless), Err)
     }
 
     /// Like [`MessageStore::bodyless_record_at`], but only from memory. Never reads a file.
@@ -806,6 +838,45 @@ impl MessageStore {
         offset: i64,
         count: usize,
     ) -> Result<Vec<(i64, i32, i64)>, ReadError> {
+        self.list_units(topic, queue_id, offset, count, Self::read_units)
+    }
+
+    /// Like [`MessageStore::query_consume_queue`], but verifies the units. This is for a caller
+    /// that skips or postpones a message because of its unit.
+    ///
+    /// # Errors
+    ///
+    /// If a unit cannot be read or verified now.
+    pub fn verified_queue_entries(
+        &self,
+        topic: &str,
+        queue_id: i32,
+        offset: i64,
+        count: usize,
+    ) -> Result<Vec<(i64, i32, i64)>, ReadError> {
+        self.list_units(topic, queue_id, offset, count, Self::read_verified_units)
+    }
+
+    fn read_verified_units(
+        &self,
+        queue: &ConsumeQueue,
+        offset: i64,
+        count: usize,
+        out: &mut Vec<CqUnit>,
+    ) -> Result<(), ReadError> {
+        let errors = &self.log.read_error_logger;
+        self.verified_units(queue, offset, count, out)
+            .map_err(|error| errors.of_queue(queue.topic(), queue.queue_id(), error))
+    }
+
+    fn list_units(
+        &self,
+        topic: &str,
+        queue_id: i32,
+        offset: i64,
+        count: usize,
+        read: impl Fn(&Self, &ConsumeQueue, i64, usize, &mut Vec<CqUnit>) -> Result<(), ReadError>,
+    ) -> Result<Vec<(i64, i32, i64)>, ReadError> {
         let Some(queue) = self.try_find_queue(topic, queue_id)? else {
             return Ok(Vec::new());
         };
@@ -814,7 +885,7 @@ impl MessageStore {
         let mut next_offset = offset.max(queue.min_offset());
         while units.len() < count {
             let previous_len = units.len();
-            self.read_units(&queue, next_offset, count - previous_len, &mut units)?;
+            read(self, &queue, next_offset, count - previous_len, &mut units)?;
             if units.len() == previous_len {
                 break;
             }

@@ -1,7 +1,5 @@
-//! Repairs a corrupted range of the log from another member's copy, or gives the range up.
-//!
-//! The store uses no network. The broker fetches the bytes that a [`RepairPlan`] names from each
-//! other member, and offers them to [`MessageStore::repair`]. See `docs/adr/0029-corruption.md`.
+//! Repairs a corrupted range of a running store's log from another member's copy, or gives the range
+//! up. [`crate::commit_log::repair`] decides which bytes of a copy can be used.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -10,106 +8,96 @@ use std::sync::Arc;
 
 use crate::commit_log::frame::{FRAME_HEADER, begins_frame};
 use crate::commit_log::quarantine;
-use crate::commit_log::record::{self, HeaderCheck, MIN_RECORD, StoredRecord};
-use crate::commit_log::verify::{LogVerifier, MAX_ITEM_BYTES, ReadAt, read_slice};
+use crate::commit_log::record::{self, MIN_RECORD, StoredRecord};
+use crate::commit_log::repair::{
+    LogCopy, LogRepairer, RepairOutcome, RepairPlan, outdated_plan_error,
+};
+use crate::commit_log::segment::CommitLogSegment;
+use crate::commit_log::verify::MAX_ITEM_BYTES;
 use crate::consume_queue::{ConsumeQueue, CqUnit};
-use crate::error::{NotWritableReason, StoreError};
+use crate::error::{NotWritableReason, StoreError, is_device_error};
 use crate::store::MessageStore;
 use crate::store::encoder::{CommitLogRecordFields, EncodedRecord};
 
-/// The number of bytes after a corrupted range that are compared with another member's log.
-const ANCHOR_BYTES: u64 = 64 << 10;
-/// A longer corrupted range is repaired in several steps. Each step covers at least one record.
-const MAX_STEP_BYTES: u64 = MAX_ITEM_BYTES + (1 << 20);
 /// The size of the fillers that replace a long range. The last one can be nearly twice as long.
 const FILLER_BYTES: u64 = 1 << 20;
-
-/// The next step of a repair: which bytes of another member's log it needs.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RepairPlan {
-    /// The whole corrupted range.
-    corrupted: Range<u64>,
-    /// The part of the corrupted range that this step repairs.
-    pub wanted: Range<u64>,
-    /// The intact bytes after the corrupted range. They show whether two logs have the same history.
-    /// The range is empty at the end of the log.
-    pub anchor: Range<u64>,
-    truncation_count: u64,
-}
-
-/// Bytes of another member's log, which have not been verified. Each part is shorter than its range
-/// in the [`RepairPlan`] if that log ends earlier, and is empty if that log begins later.
-#[derive(Clone, Debug, Default)]
-pub struct LogCopy {
-    /// The bytes of [`RepairPlan::wanted`].
-    pub wanted: Vec<u8>,
-    /// The bytes of [`RepairPlan::anchor`].
-    pub anchor: Vec<u8>,
-    /// The other member's confirm offset. That member read the offset before it read the bytes of
-    /// this copy.
-    pub confirm_offset: u64,
-}
-
-/// The result of [`MessageStore::repair`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RepairOutcome {
-    /// At least one record was restored. Any rest of the range is listed again.
-    Repaired,
-    /// The copy has no intact record for the range.
-    NoIntactCopy,
-    /// The copy has intact records, but they were not used, because it is unknown whether the other
-    /// member's log has diverged from this log.
-    Undecided,
-}
-
-/// Whether two logs have the same history up to a position.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum History {
-    Same,
-    Different,
-    Unknown,
-}
+/// How many unreadable pages of one failed read are examined.
+const EXAMINED_PAGES: usize = 4;
 
 impl MessageStore {
+    fn repairer(&self) -> LogRepairer<'_> {
+        LogRepairer {
+            log: &self.log,
+            end: self.verifiable_end(),
+        }
+    }
+
+    /// Whether the disk has failed to read a part of the log since the last call of
+    /// [`Self::examine_failed_read`]. The listener of [`Self::on_corruption`] is called for such a
+    /// read.
+    pub fn has_failed_read(&self) -> bool {
+        self.log.corrupted_ranges.has_failed_read()
+    }
+
+    /// Looks for the unreadable block on which the latest read has failed, and lists its records for
+    /// repair. Returns false if there is no such block, or if the rest of the disk fails too. Blocks.
+    pub fn examine_failed_read(&self) -> bool {
+        let Some(range) = self.log.corrupted_ranges.take_failed_read() else {
+            return false;
+        };
+
+        let repairer = self.repairer();
+        let read = repairer.with_tolerant_verifier(|verifier| verifier.bytes(range).map(drop));
+        let pages = read.into_iter().flat_map(|((), pages)| pages);
+
+        // A page that holds only zeros seems intact, so it has no plan. If a page has none because
+        // the whole disk fails, the next pages fare no better.
+        let plan = pages
+            .take(EXAMINED_PAGES)
+            .find_map(|page| repairer.plan_anchored(page.start).ok()?);
+        let Some(plan) = plan else {
+            return false;
+        };
+
+        let is_current = self.log.truncation_count() == plan.truncation_count;
+        match self.log.at(plan.corrupted.start) {
+            Some(segment) if is_current => {
+                self.log.corrupted_ranges.add(plan.corrupted, &segment.path);
+                true
+            }
+            _ => false,
+        }
+    }
+
     /// Reads the listed range that begins at `start` again, and plans its repair. Returns `None`,
     /// and removes the range from the list, if no corrupted range begins there any more. Blocks.
     ///
     /// # Errors
     ///
-    /// If the log cannot be read.
+    /// If the log cannot be read, except for single blocks that an intact record follows.
     pub fn plan_repair(&self, start: u64) -> Result<Option<RepairPlan>, StoreError> {
         let truncation_count = self.log.truncation_count();
-        let current_range = self
-            .search_for_corruption(start)
-            .map_err(self.read_error())?;
-        let Some(corrupted) = current_range.filter(|range| range.start == start) else {
-            self.log.corrupted_ranges.remove(start..start + 1);
-            return Ok(None);
+        let strict_plan = self.search_for_corruption(start).and_then(|range| {
+            let plan = |range| self.with_verifier(|own, _| self.repairer().plan(own, range));
+            range.map(plan).transpose()
+        });
+        let plan = match strict_plan {
+            Err(error) if is_device_error(&error) => self
+                .repairer()
+                .plan_anchored(start)
+                .and_then(|plan| plan.map(Some).ok_or(error)),
+            result => result,
         };
 
-        // Choose the *anchor*: the bytes directly after the corrupted range, which show whether
-        // another member's log has the same history. The anchor lies within one segment.
-        let segment_size = self.log.segment_size();
-        let anchor_limit = (corrupted.end + 1).next_multiple_of(segment_size);
-        let anchor_end = (corrupted.end + ANCHOR_BYTES)
-            .min(anchor_limit)
-            .min(self.verifiable_end());
-
-        // Choose the part that this step repairs. A long range takes several steps. It is split
-        // only if the rest has room for a *filler*, the record that replaces data which cannot be
-        // repaired.
-        let is_long = corrupted.end - start > MAX_STEP_BYTES + FILLER_BYTES;
-        let wanted_end = if is_long {
-            start + MAX_STEP_BYTES
-        } else {
-            corrupted.end
+        let mut plan = match plan.map_err(self.read_error())? {
+            Some(plan) if plan.corrupted.start == start => plan,
+            _ => {
+                self.log.corrupted_ranges.remove(start..start + 1);
+                return Ok(None);
+            }
         };
-        Ok(Some(RepairPlan {
-            wanted: start..wanted_end,
-            anchor: corrupted.end..anchor_end.max(corrupted.end),
-            corrupted,
-            truncation_count,
-        }))
+        plan.truncation_count = truncation_count;
+        Ok(Some(plan))
     }
 
     /// Returns the bytes of `plan` from this store's own cache of the log's tail, if it has them.
@@ -123,8 +111,8 @@ impl MessageStore {
                 });
         is_cached.then_some(LogCopy {
             wanted,
-            anchor: Vec::new(),
             confirm_offset: u64::MAX,
+            ..LogCopy::default()
         })
     }
 
@@ -137,141 +125,29 @@ impl MessageStore {
     ///
     /// If the log cannot be read or written, or was truncated since the plan was made.
     pub fn repair(&self, plan: &RepairPlan, copy: &LogCopy) -> Result<RepairOutcome, StoreError> {
-        // The copy is useless if it comes from a log with another history, or has no intact item.
-        let history = self.compare_anchor(plan, copy).map_err(self.read_error())?;
-        let mut items = self.usable_items(plan, copy).map_err(self.read_error())?;
-        if history == History::Different || items.is_empty() {
-            return Ok(RepairOutcome::NoIntactCopy);
-        }
-
-        // If it is unknown whether the two logs have diverged, accept only the items below the
-        // other member's confirm offset.
-        if history == History::Unknown {
-            items.retain(|item| item.end <= copy.confirm_offset);
-        }
-        if items.is_empty() {
-            return Ok(RepairOutcome::Undecided);
-        }
-
-        // Find the bytes of each item in the copy. A padding item can extend beyond the copy, but
-        // only its first bytes matter.
-        let bytes_of = |item: &Range<u64>| {
-            let rest = &copy.wanted[(item.start - plan.wanted.start) as usize..];
-            &rest[..rest.len().min((item.end - item.start) as usize)]
+        let repairer = self.repairer();
+        let needs_anchor = false;
+        let choice = repairer.choose_items(plan, copy, needs_anchor);
+        let items = match choice.map_err(self.read_error())? {
+            Ok(items) => items,
+            Err(outcome) => return Ok(outcome),
         };
-        let pieces = items.iter().map(|item| (item.start, bytes_of(item)));
+        let pieces = items.iter().map(|item| copy.piece(plan, item));
 
         // Restore the records' queue entries (*units*) before overwriting the log. If the broker
         // crashes between the two steps, a later read follows these units and finds the corrupted
-        // range again.
-        for item in &items {
-            self.restore_unit(plan, bytes_of(item))?;
+        // range again. Recovery never skips an unreadable range, and loading a queue may need it.
+        if !plan.is_unreadable() {
+            for (_, bytes) in pieces.clone() {
+                self.restore_unit(plan, bytes)?;
+            }
         }
-        self.overwrite(plan, pieces)?;
+        self.overwrite(plan, pieces, || repairer.segment_for(plan))?;
 
-        tracing::warn!(
-            from = plan.wanted.start,
-            records = items.len(),
-            "a damaged part of the commit log was repaired"
-        );
-        self.log
-            .corrupted_ranges
-            .count(|totals| totals.repaired_count += 1);
-        self.list_remaining_corruption(plan)?;
+        repairer
+            .finish(plan, items.len())
+            .map_err(self.read_error())?;
         Ok(RepairOutcome::Repaired)
-    }
-
-    /// Finds out whether this log and another member's log have the same history. Compares the
-    /// records after the corrupted range (the *anchor*) with those in `copy`.
-    ///
-    /// A record's header contains its position and its store time. If one header is equal in both
-    /// logs, then both are copies of the same log up to there.
-    fn compare_anchor(&self, plan: &RepairPlan, copy: &LogCopy) -> io::Result<History> {
-        let start = plan.anchor.start;
-        let copy_end = start + copy.anchor.len() as u64;
-        let read_copy: ReadAt<'_> =
-            &|position, buffer| Ok(read_slice(&copy.anchor, start, position, buffer));
-        let mut other = LogVerifier::new(read_copy, self.log.segment_size(), copy_end);
-
-        self.with_verifier(|own, end| {
-            let mut history = History::Unknown;
-            let mut position = start;
-
-            while position < plan.anchor.end.min(end) {
-                // Take the next item of this log. Corrupted bytes, padding and fillers prove
-                // nothing.
-                let span = own.span_at(position)?;
-                position = span.range.end;
-                if !span.is_intact || own.is_padding_or_filler(&span.range)? {
-                    continue;
-                }
-
-                // If even one record header is equal in both logs, they have the same history.
-                let header_end = span
-                    .range
-                    .end
-                    .min(span.range.start + record::MIN_HEAD as u64);
-                let header = span.range.start..header_end;
-                if own.bytes(header.clone())? == other.bytes(header)? {
-                    return Ok(History::Same);
-                }
-
-                // The headers differ, but the copy may just be corrupted here. The histories count
-                // as different only if the copy has another intact record in this place. Keep
-                // looking, because a later equal header still proves a common history.
-                if let Some(other_start) =
-                    other.find_item(span.range.start..position.min(copy_end))?
-                    && let Some(other_end) = other.item_end(other_start)?
-                    && !other.is_padding_or_filler(&(other_start..other_end))?
-                {
-                    history = History::Different;
-                }
-            }
-            Ok(history)
-        })
-    }
-
-    /// Returns the log ranges of the intact *items* (records, padding and Raft frames) in `copy`,
-    /// another member's bytes for the corrupted range. Fillers, which only replace lost records,
-    /// are left out.
-    ///
-    /// Returns an empty list if any item contradicts what is left of this store's own bytes.
-    fn usable_items(&self, plan: &RepairPlan, copy: &LogCopy) -> io::Result<Vec<Range<u64>>> {
-        let start = plan.wanted.start;
-        let copy_end = plan.wanted.end.min(start + copy.wanted.len() as u64);
-        let read_copy: ReadAt<'_> =
-            &|position, buffer| Ok(read_slice(&copy.wanted, start, position, buffer));
-        let mut other = LogVerifier::new(read_copy, self.log.segment_size(), copy_end);
-
-        self.with_verifier(|own, _| {
-            let mut items = Vec::new();
-            let mut position = start;
-
-            while position < copy_end {
-                let span = other.span_at(position)?;
-                let item = span.range;
-                position = item.end;
-                if !span.is_intact || record::is_filler(other.bytes(item.clone())?) {
-                    continue;
-                }
-
-                // The item contradicts this log in two cases:
-                // - This log has an intact header there (only the body is corrupted), and the item
-                //   has a different header.
-                // - The item extends past the corrupted range, into intact bytes.
-                let header = item.start..item.start + record::MIN_HEAD as u64;
-                let has_intact_header = own
-                    .unverified_record(item.start)?
-                    .is_some_and(|bytes| HeaderCheck::of(bytes) == HeaderCheck::Intact);
-                let is_other_record =
-                    has_intact_header && own.bytes(header.clone())? != other.bytes(header)?;
-                if is_other_record || item.end > plan.corrupted.end {
-                    return Ok(Vec::new());
-                }
-                items.push(item);
-            }
-            Ok(items)
-        })
     }
 
     /// Restores the queue entry of a repaired record, if recovery had to skip that record. The
@@ -334,27 +210,6 @@ impl MessageStore {
         self.save_offsets(force_sync)
     }
 
-    /// Replaces the listed range of `plan` by the parts of it that are still corrupted.
-    fn list_remaining_corruption(&self, plan: &RepairPlan) -> Result<(), StoreError> {
-        let remaining_ranges = self
-            .with_verifier(|verifier, end| {
-                let mut ranges = Vec::new();
-                let mut position = plan.corrupted.start;
-                while position < plan.corrupted.end.min(end) {
-                    let span = verifier.span_at(position)?;
-                    position = span.range.end;
-                    ranges.extend((!span.is_intact).then_some(span.range));
-                }
-                Ok(ranges)
-            })
-            .map_err(self.read_error())?;
-
-        self.log
-            .corrupted_ranges
-            .replace(plan.corrupted.start, &remaining_ranges);
-        Ok(())
-    }
-
     /// Gives up the records that `plan` wants, because no intact copy is available. Saves the
     /// corrupted bytes in the directory `quarantine`, and overwrites them with fillers. Consumers,
     /// slaves and Apache's broker can then read past the range. Blocks.
@@ -363,14 +218,27 @@ impl MessageStore {
     ///
     /// If the log cannot be read or written, or was truncated since the plan was made.
     pub fn give_up(&self, plan: &RepairPlan) -> Result<(), StoreError> {
-        let range = plan.wanted.clone();
-        let loss = self.describe_loss(&range).map_err(self.read_error())?;
-        let fillers = self.fillers_for(&range).map_err(self.read_error())?;
+        // A missing file is given up as a whole. Only its placeholder is overwritten, so that the
+        // file can still be put back.
+        let segment = self.log.at(plan.wanted.start);
+        let segment = segment.ok_or_else(outdated_plan_error)?;
+        let range = if segment.is_missing || plan.is_unreadable() {
+            plan.corrupted.clone()
+        } else {
+            plan.wanted.clone()
+        };
+
+        let loss = self
+            .describe_loss(plan, &segment, &range)
+            .map_err(self.read_error())?;
+        let fillers = self.fillers_for(plan, &range).map_err(self.read_error())?;
 
         if let Some(fillers) = fillers {
             quarantine::keep(&self.log, &self.config.root, range.clone());
-            self.overwrite(plan, fillers)?;
-            self.list_remaining_corruption(plan)?;
+            self.overwrite(plan, fillers, || Ok(segment))?;
+            self.repairer()
+                .list_remaining_corruption(plan)
+                .map_err(self.read_error())?;
         } else {
             self.log.corrupted_ranges.mark_lost(range.start);
         }
@@ -383,8 +251,12 @@ impl MessageStore {
         Ok(())
     }
 
-    fn describe_loss(&self, range: &Range<u64>) -> io::Result<String> {
-        let segment = self.log.at(range.start).ok_or(io::ErrorKind::NotFound)?;
+    fn describe_loss(
+        &self,
+        plan: &RepairPlan,
+        segment: &CommitLogSegment,
+        range: &Range<u64>,
+    ) -> io::Result<String> {
         let place = format!(
             "{} bytes at position {} in {} are lost",
             range.end - range.start,
@@ -392,7 +264,9 @@ impl MessageStore {
             segment.path.display()
         );
 
-        let message = self.with_verifier(|verifier, _| verifier.describe_record(range.start))?;
+        let message = self
+            .repairer()
+            .with_verifier(plan, |verifier| verifier.describe_record(range.start))?;
         Ok(match message {
             Some(message) => format!("{place}, beginning with {message}"),
             None => place,
@@ -404,12 +278,13 @@ impl MessageStore {
     /// be filled.
     fn fillers_for(
         &self,
+        plan: &RepairPlan,
         range: &Range<u64>,
     ) -> io::Result<Option<impl Iterator<Item = (u64, Vec<u8>)> + use<>>> {
         let len = range.end - range.start;
         let ends_segment = range.end.is_multiple_of(self.log.segment_size());
 
-        let (is_fillable, store_timestamp) = self.with_verifier(|verifier, _| {
+        let (is_fillable, store_timestamp) = self.repairer().with_verifier(plan, |verifier| {
             let is_fillable = if self.is_raft_log() {
                 // A filler can replace a record, but not the header of a Raft frame, whose index
                 // and term would be unknown. So the range must consist only of records, as shown by
@@ -459,10 +334,12 @@ impl MessageStore {
 
     /// Writes each piece at its position in the corrupted range, and syncs the file. If a crash
     /// interrupts this function, the rest of the range stays corrupted, and is found again later.
+    /// `open_segment` returns the segment of the range, and is called only if the plan is current.
     fn overwrite(
         &self,
         plan: &RepairPlan,
         pieces: impl Iterator<Item = (u64, impl AsRef<[u8]>)>,
+        open_segment: impl FnOnce() -> Result<Arc<CommitLogSegment>, StoreError>,
     ) -> Result<(), StoreError> {
         // The lock keeps the log from being truncated.
         let flush_guard = self.flush_lock.lock();
@@ -473,23 +350,17 @@ impl MessageStore {
         // Write nothing if the plan is outdated: the log was truncated, or the range is intact
         // again. A range can turn out to be intact because a sync can briefly expose old bytes,
         // which look like corruption.
-        let intact_item = self
-            .with_verifier(|verifier, _| verifier.item_end(plan.corrupted.start))
+        let repairer = self.repairer();
+        let intact_item = repairer
+            .with_verifier(plan, |verifier| verifier.item_end(plan.corrupted.start))
             .map_err(self.read_error())?;
-        let is_current =
-            intact_item.is_none() && self.log.truncation_count() == plan.truncation_count;
-        let segment = match self.log.at(plan.corrupted.start) {
-            Some(segment) if is_current => segment,
-            _ => {
-                let reason = "the log has changed during its repair";
-                return Err(StoreError::Invalid(reason.to_owned()));
-            }
-        };
+        if intact_item.is_some() || self.log.truncation_count() != plan.truncation_count {
+            return Err(outdated_plan_error());
+        }
 
+        let segment = open_segment()?;
         let is_segment_full = segment.end() <= self.written_offset();
-        self.log
-            .overwrite(&segment, pieces, is_segment_full)
-            .map_err(|e| StoreError::io("repair", &segment.path, e))?;
+        repairer.write(plan, &segment, pieces, is_segment_full)?;
         let sync_result = self.log.sync(&segment);
         drop(flush_guard);
 

@@ -354,12 +354,18 @@ impl MessageStore {
         if is_forced {
             return Ok(Some(SegmentDeletionReason::Forced));
         }
-        if oldest.is_missing {
-            return Ok(Some(SegmentDeletionReason::Expired));
-        }
 
-        let modified = modified_ms(&*self.disk, &oldest.path)
-            .map_err(|e| StoreError::io("look at", &oldest.path, e))?;
+        // A missing file may still be repaired. It is at least as old as the next file.
+        let ranges = &self.log.corrupted_ranges;
+        let may_be_repaired =
+            ranges.are_reads_held() && ranges.around(oldest.base_offset).is_some();
+        let first_file = self.log.all().into_iter().find(|file| !file.is_missing);
+        let Some(file) = first_file.filter(|_| !oldest.is_missing || may_be_repaired) else {
+            return Ok(Some(SegmentDeletionReason::Expired));
+        };
+
+        let modified = modified_ms(&*self.disk, &file.path)
+            .map_err(|e| StoreError::io("look at", &file.path, e))?;
         let reserved_ms = self.dynamic_config.reserved_ms();
         Ok((now.saturating_sub(modified) > reserved_ms).then_some(SegmentDeletionReason::Expired))
     }
@@ -381,7 +387,11 @@ impl MessageStore {
     /// Removes the queue entries and index entries that point into deleted log segments.
     fn expire(&self) -> Result<(), StoreError> {
         let min = self.log.min_offset();
-        self.queues.expire(min)?;
+        match self.queues.expire(min) {
+            // Only the index of the light queues reports damage here.
+            Err(StoreError::Damaged(_)) => self.rebuild_light_queues(|| true)?,
+            result => result?,
+        }
         self.index
             .as_ref()
             .map_or(Ok(()), |index| index.expire(min))

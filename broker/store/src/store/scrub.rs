@@ -1,4 +1,5 @@
-//! Verifies the log in the background, to find corruption in records that nobody reads.
+//! Verifies the log in the background, to find corruption in records that nobody reads. Also
+//! compares the key index with these records.
 //!
 //! The scrubber uses direct I/O where the file system supports it. A buffered read would check the
 //! page cache instead of the disk, and would displace recent messages from that cache.
@@ -7,12 +8,14 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 
+use crate::commit_log::record::StoredRecord;
 use crate::commit_log::segment::LARGEST_PAGE;
 use crate::commit_log::verify::{LogVerifier, ReadAt};
 use crate::error::StoreError;
 use crate::fs::disk::{Disk, create_empty, write_all_at};
 use crate::fs::platform::direct_read_options;
 use crate::store::MessageStore;
+use crate::store::rebuild::ScrubbedKeys;
 
 /// The file that holds the start of the segment at which an unfinished pass continues.
 const CURSOR_FILE: &str = "scrubbed";
@@ -39,12 +42,15 @@ impl MessageStore {
     ///
     /// `remaining` is the part of the log that the pass has not verified yet. The step verifies
     /// about `max_bytes` at its start, within one segment, and advances `remaining.start` past
-    /// these bytes. Corrupted ranges are listed for repair.
+    /// these bytes. Corrupted ranges are listed for repair. If the key index lacks a record, the
+    /// step rebuilds that index from the whole log.
     ///
     /// # Errors
     ///
     /// If the log cannot be read. The pass then continues at the next file.
     pub fn scrub(&self, remaining: &mut Range<u64>, max_bytes: u64) -> Result<(), StoreError> {
+        let mut keys = self.begin_key_index_check();
+
         // The log may have shrunk at either end since the last step. The pass is complete if
         // nothing is left of `remaining`.
         let log_end = self.verifiable_end();
@@ -70,6 +76,8 @@ impl MessageStore {
                 match read_direct(&*self.disk, file, file_offset, buffer) {
                     // The file system does not support this direct read.
                     Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
+                    // Let the ordinary read fail too, so that the unreadable block is repaired.
+                    Err(_) => self.drop_cached_pages(&(position..position + buffer.len() as u64)),
                     result => return result,
                 }
             }
@@ -79,13 +87,17 @@ impl MessageStore {
 
         // Verify the bytes of this step. After a read error, skip the rest of the segment.
         let step_end = (start + max_bytes).min(remaining.end).min(segment.end());
-        let verified_end = self.scrub_range(&mut verifier, start..step_end);
+        let verified_end = self.scrub_range(&mut verifier, start..step_end, keys.as_mut());
         remaining.start = *verified_end.as_ref().unwrap_or(&segment.end());
 
         let verified_bytes = verified_end.as_ref().map_or(0, |end| end - start);
         self.log
             .corrupted_ranges
             .count(|totals| totals.scrubbed_bytes += verified_bytes);
+
+        if let (Some(keys), Ok(end)) = (keys, &verified_end) {
+            self.check_key_index(keys, start..*end, remaining.is_empty());
+        }
 
         // Save the progress only at the end of a segment or of the pass.
         if remaining.start >= segment.end().min(remaining.end) {
@@ -96,11 +108,23 @@ impl MessageStore {
             .map_err(|e| StoreError::io("read", &segment.path, e))
     }
 
-    /// Verifies the records that overlap `range`, and returns the end of the last one.
-    fn scrub_range(&self, verifier: &mut LogVerifier<'_>, range: Range<u64>) -> io::Result<u64> {
+    /// Verifies the records that overlap `range`, and returns the end of the last one. Adds their
+    /// keys to `keys`.
+    fn scrub_range(
+        &self,
+        verifier: &mut LogVerifier<'_>,
+        range: Range<u64>,
+        mut keys: Option<&mut ScrubbedKeys>,
+    ) -> io::Result<u64> {
         let mut position = range.start;
         while position < range.end {
             if let Some(end) = verifier.item_end(position)? {
+                if let Some(keys) = &mut keys
+                    && let Some(bytes) = verifier.unverified_record(position)?
+                    && let Some(record) = StoredRecord::parse(bytes, false)
+                {
+                    keys.add(&record);
+                }
                 position = end;
                 continue;
             }

@@ -173,10 +173,41 @@ impl TimerDeliveryProgress {
     }
 }
 
-/// The length of a progress file's content, which consists of the progress and a copy of
-/// `config/timercheck`. If the copy differs from the current `config/timercheck`, Apache's broker
-/// has used the store since the progress was saved.
-const NEWEST_LEN: usize = TimerDeliveryProgress::LEN + TimerCheckpoint::LEN;
+/// Describes the entries of the timer index at the moment when a progress is saved. The next start
+/// can then tell whether the index has lost one of these entries.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TimerIndexSummary {
+    /// Entries that are added later have at least this serial number.
+    pub(super) next_serial: u64,
+    /// The number of entries in the files that the progress still needs.
+    pub(super) entry_count: u64,
+}
+
+/// The length of a progress file's content, which consists of the progress, a copy of
+/// `config/timercheck`, a [`TimerIndexSummary`] (16 bytes) and a CRC (4 bytes). If the copy differs
+/// from the current `config/timercheck`, Apache's broker has used the store since the progress was
+/// saved.
+const NEWEST_LEN: usize = TimerDeliveryProgress::LEN + TimerCheckpoint::LEN + 16 + 4;
+
+/// Decodes the content of a progress file. Returns `None` if the content is damaged, or if it was
+/// saved with a checkpoint other than `apache_checkpoint`.
+fn decode_content(
+    bytes: &[u8],
+    apache_checkpoint: &[u8],
+) -> Option<(TimerDeliveryProgress, TimerIndexSummary)> {
+    let (fields, crc) = bytes.get(..NEWEST_LEN)?.split_last_chunk::<4>()?;
+    if crc32fast::hash(fields).to_be_bytes() != *crc {
+        return None;
+    }
+
+    let (progress, rest) = fields.split_at(TimerDeliveryProgress::LEN);
+    let mut summary_bytes = rest.strip_prefix(apache_checkpoint)?;
+    let summary = TimerIndexSummary {
+        next_serial: summary_bytes.get_u64(),
+        entry_count: summary_bytes.get_u64(),
+    };
+    Some((TimerDeliveryProgress::decode(progress)?, summary))
+}
 
 /// Reads the timer progress from the file `synced`, or returns `None` if there is no progress. A
 /// backup stores the result in place of the file `newest`. The synced progress is safe to back up,
@@ -222,9 +253,9 @@ pub struct TimerProgressFiles {
 
 impl TimerProgressFiles {
     /// Opens the two files in `dir` that record how far timer messages have been delivered:
-    /// `newest` and `synced`. Returns the files and the recorded progress. The progress is `None`
-    /// if it is missing or damaged, or if Apache's broker has used the store since the progress was
-    /// saved.
+    /// `newest` and `synced`. Returns the files, and the recorded progress with its summary of the
+    /// index. The progress is `None` if it is missing or damaged, or if Apache's broker has used
+    /// the store since the progress was saved.
     ///
     /// `checkpoint` is the current content of `config/timercheck`, the timer checkpoint of Apache's
     /// broker.
@@ -236,7 +267,7 @@ impl TimerProgressFiles {
         disk: Arc<dyn Disk>,
         dir: &Path,
         checkpoint: Option<&TimerCheckpoint>,
-    ) -> io::Result<(Self, Option<TimerDeliveryProgress>)> {
+    ) -> io::Result<(Self, Option<(TimerDeliveryProgress, TimerIndexSummary)>)> {
         disk.create_dir_all(dir)?;
         let newest_path = dir.join("newest");
         let synced_path = dir.join("synced");
@@ -252,12 +283,7 @@ impl TimerProgressFiles {
         // and the progress is stale.
         let apache_checkpoint =
             checkpoint.map_or([0; TimerCheckpoint::LEN], TimerCheckpoint::encode);
-        let progress = bytes
-            .filter(|bytes| {
-                bytes.len() == NEWEST_LEN
-                    && bytes[TimerDeliveryProgress::LEN..] == apache_checkpoint
-            })
-            .and_then(|bytes| TimerDeliveryProgress::decode(&bytes));
+        let progress = bytes.and_then(|bytes| decode_content(&bytes, &apache_checkpoint));
 
         let newest_file = open_or_create(&*disk, &newest_path)?;
         let files = Self {
@@ -269,10 +295,13 @@ impl TimerProgressFiles {
         Ok((files, progress))
     }
 
-    fn content(&self, progress: &TimerDeliveryProgress) -> [u8; NEWEST_LEN] {
-        let mut bytes = [0; NEWEST_LEN];
-        bytes[..TimerDeliveryProgress::LEN].copy_from_slice(&progress.encode());
-        bytes[TimerDeliveryProgress::LEN..].copy_from_slice(&self.encoded_apache_checkpoint);
+    fn content(&self, progress: &TimerDeliveryProgress, summary: TimerIndexSummary) -> Vec<u8> {
+        let mut bytes = progress.encode();
+        bytes.extend(self.encoded_apache_checkpoint);
+        bytes.extend(summary.next_serial.to_be_bytes());
+        bytes.extend(summary.entry_count.to_be_bytes());
+        let crc = crc32fast::hash(&bytes);
+        bytes.extend(crc.to_be_bytes());
         bytes
     }
 
@@ -282,8 +311,12 @@ impl TimerProgressFiles {
     /// # Errors
     ///
     /// If the write fails, for example on a full disk.
-    pub fn save(&self, progress: &TimerDeliveryProgress) -> io::Result<()> {
-        let content = self.content(progress);
+    pub fn save(
+        &self,
+        progress: &TimerDeliveryProgress,
+        summary: TimerIndexSummary,
+    ) -> io::Result<()> {
+        let content = self.content(progress, summary);
         write_all_at(&*self.disk, &self.latest_unsynced_file, &content, 0)
     }
 
@@ -293,8 +326,12 @@ impl TimerProgressFiles {
     /// # Errors
     ///
     /// If writing or syncing fails.
-    pub fn sync(&mut self, progress: &TimerDeliveryProgress) -> io::Result<()> {
-        let content = self.content(progress);
+    pub fn sync(
+        &mut self,
+        progress: &TimerDeliveryProgress,
+        summary: TimerIndexSummary,
+    ) -> io::Result<()> {
+        let content = self.content(progress, summary);
         self.synced_file.save(&content)
     }
 
@@ -308,9 +345,10 @@ impl TimerProgressFiles {
         &mut self,
         checkpoint: &TimerCheckpoint,
         progress: &TimerDeliveryProgress,
+        summary: TimerIndexSummary,
     ) -> io::Result<()> {
         self.encoded_apache_checkpoint = checkpoint.encode();
-        self.sync(progress)?;
-        self.save(progress)
+        self.sync(progress, summary)?;
+        self.save(progress, summary)
     }
 }

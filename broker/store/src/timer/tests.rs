@@ -19,6 +19,11 @@ fn message(due_ms: i64, phy_offset: u64) -> TimerIndexEntry {
     }
 }
 
+fn open_index(dir: PathBuf, delivered_until_ms: i64) -> TimerIndex {
+    let summary = TimerIndexSummary::default();
+    TimerIndex::open(Arc::new(RealDisk), dir, delivered_until_ms, summary).unwrap()
+}
+
 fn hand_over(now_ms: i64) -> TimerHandOver {
     TimerHandOver {
         now_ms,
@@ -64,7 +69,7 @@ proptest! {
     fn each_timer_message_is_delivered_once_when_it_is_due(steps in steps()) {
         let dir = tempfile::tempdir().unwrap();
         let mut now = 20 * MINUTE;
-        let mut index = TimerIndex::open(Arc::new(RealDisk), dir.path().join("timers"), now).unwrap();
+        let mut index = open_index(dir.path().join("timers"), now);
         let mut model = BTreeSet::new();
         let mut log = 0;
         let mut added: Vec<TimerIndexEntry> = Vec::new();
@@ -103,7 +108,7 @@ proptest! {
                     index.delete_files_before(now).unwrap();
                 }
                 TimerOp::Kill(again) => {
-                    index = TimerIndex::open(Arc::new(RealDisk), dir.path().join("timers"), now).unwrap();
+                    index = TimerIndex::open(Arc::new(RealDisk), dir.path().join("timers"), now, index.summary(now)).unwrap();
                     let again: Vec<_> = added.iter().rev().take(again).rev()
                         .filter(|unit| unit.due_ms >= now).copied().collect();
                     for batch in again.chunk_by(|unit, _| unit.kind == TimerRecordKind::Replaced) {
@@ -127,7 +132,7 @@ proptest! {
     fn pending_messages_round_trip_through_upstream_timer_files(minutes in prop::collection::vec(0..5000_i64, 0..60), is_wheel_stale: bool) {
         let dir = tempfile::tempdir().unwrap();
         let now = 1_797_550_900_000;
-        let mut index = TimerIndex::open(Arc::new(RealDisk), timer_dir(dir.path()), now).unwrap();
+        let mut index = open_index(timer_dir(dir.path()), now);
         let units: Vec<_> = minutes.iter().zip(1..)
             .map(|(minutes, phy)| message(now + minutes * MINUTE, phy * 300)).collect();
         index.add(&units).unwrap();
@@ -159,7 +164,7 @@ proptest! {
 #[test]
 fn pending_messages_are_counted_by_topic_except_recalled_ones() {
     let dir = tempfile::tempdir().unwrap();
-    let mut index = TimerIndex::open(Arc::new(RealDisk), dir.path().join("timers"), 0).unwrap();
+    let mut index = open_index(dir.path().join("timers"), 0);
     let other = TimerIndexEntry {
         topic_hash: 8,
         ..message(MINUTE, 3)
@@ -181,15 +186,14 @@ fn pending_messages_are_counted_by_topic_except_recalled_ones() {
 
     index.take_due(MINUTE).unwrap().unwrap();
     assert_eq!(waiting(&index), []);
-    let index =
-        TimerIndex::open(Arc::new(RealDisk), dir.path().join("timers"), 2 * MINUTE).unwrap();
+    let index = open_index(dir.path().join("timers"), 2 * MINUTE);
     assert_eq!(waiting(&index), []);
 }
 
 #[test]
 fn duplicate_index_entries_of_a_record_are_delivered_once() {
     let directory = tempfile::tempdir().unwrap();
-    let mut index = TimerIndex::open(Arc::new(RealDisk), directory.path().to_owned(), 0).unwrap();
+    let mut index = open_index(directory.path().to_owned(), 0);
     let imported = message(MINUTE, 500);
     let mut rolled = imported;
     let mut without_hash = imported;
@@ -208,8 +212,11 @@ fn saved_timer_progress_is_trusted_unless_upstream_has_used_the_store() {
         if power_lost {
             discard_unsynced_progress(&RealDisk, dir.path()).unwrap();
         }
-        TimerProgressFiles::open(Arc::new(RealDisk), dir.path(), checkpoint).unwrap()
+        let (files, saved) =
+            TimerProgressFiles::open(Arc::new(RealDisk), dir.path(), checkpoint).unwrap();
+        (files, saved.map(|(progress, _)| progress))
     };
+    let summary = TimerIndexSummary::default();
     let at = |read_time_ms| TimerDeliveryProgress {
         read_time_ms,
         delivered_phy_offset: 5,
@@ -219,8 +226,8 @@ fn saved_timer_progress_is_trusted_unless_upstream_has_used_the_store() {
     let (mut files, known) = open(false, None);
     assert_eq!(known, None);
 
-    files.sync(&at(1)).unwrap();
-    files.save(&at(2)).unwrap();
+    files.sync(&at(1), summary).unwrap();
+    files.save(&at(2), summary).unwrap();
     assert_eq!(open(false, None).1, Some(at(2)), "killed");
     assert_eq!(open(true, None).1, Some(at(1)), "power cut");
     let mut checkpoint = TimerCheckpoint {
@@ -229,7 +236,9 @@ fn saved_timer_progress_is_trusted_unless_upstream_has_used_the_store() {
     };
     assert_eq!(open(false, Some(&checkpoint)).1, None);
 
-    files.save_with_checkpoint(&checkpoint, &at(3)).unwrap();
+    files
+        .save_with_checkpoint(&checkpoint, &at(3), summary)
+        .unwrap();
     assert_eq!(open(false, Some(&checkpoint)).1, Some(at(3)));
     checkpoint.version_counter += 1;
     assert_eq!(open(false, Some(&checkpoint)).1, None);
@@ -240,7 +249,7 @@ fn saved_timer_progress_is_trusted_unless_upstream_has_used_the_store() {
 fn timer_units_lost_in_a_power_cut_are_skipped() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("timers");
-    let mut index = TimerIndex::open(Arc::new(RealDisk), path.clone(), 0).unwrap();
+    let mut index = open_index(path.clone(), 0);
     index
         .add(&[message(5, 1), message(5, 2), message(5, 3)])
         .unwrap();
@@ -251,7 +260,7 @@ fn timer_units_lost_in_a_power_cut_are_skipped() {
     file.write_all_at(&[0; ENTRY_BYTES], ENTRY_BYTES as u64)
         .unwrap();
     file.set_len(3 * ENTRY_BYTES as u64 - 5).unwrap();
-    let mut index = TimerIndex::open(Arc::new(RealDisk), path, 0).unwrap();
+    let mut index = open_index(path, 0);
     index.add(&[message(5, 2), message(5, 3)]).unwrap();
     let (_, units) = index.take_due(5).unwrap().unwrap();
     assert_eq!(units, [message(5, 1), message(5, 2), message(5, 3)]);
@@ -261,14 +270,93 @@ fn timer_units_lost_in_a_power_cut_are_skipped() {
 fn a_unit_that_a_power_cut_has_damaged_is_added_again() {
     let dir = tempfile::tempdir().unwrap();
     let units = [300, 600, 900].map(|phy_offset| message(MINUTE, phy_offset));
-    let mut index = TimerIndex::open(Arc::new(RealDisk), dir.path().to_owned(), 0).unwrap();
+    let mut index = open_index(dir.path().to_owned(), 0);
     index.add(&units).unwrap();
     let file = OpenOptions::new().write(true).open(index.path(0)).unwrap();
     file.write_all_at(&[0; ENTRY_BYTES], ENTRY_BYTES as u64)
         .unwrap();
 
-    let mut index = TimerIndex::open(Arc::new(RealDisk), dir.path().to_owned(), 0).unwrap();
+    let mut index = open_index(dir.path().to_owned(), 0);
     index.add(&units).unwrap();
     assert_eq!(index.waiting()[&7], 3);
     assert_eq!(index.take_due(MINUTE).unwrap().unwrap().1, units);
+}
+
+#[test]
+fn a_flipped_bit_invalidates_the_saved_timer_progress() {
+    let dir = tempfile::tempdir().unwrap();
+    let open = || TimerProgressFiles::open(Arc::new(RealDisk), dir.path(), None).unwrap();
+    let progress = TimerDeliveryProgress::default();
+    let summary = TimerIndexSummary {
+        next_serial: 5,
+        entry_count: 3,
+    };
+    open().0.save(&progress, summary).unwrap();
+    assert_eq!(open().1, Some((progress, summary)));
+
+    let path = dir.path().join("newest");
+    let content = std::fs::read(&path).unwrap();
+    for position in 0..content.len() {
+        let mut corrupted = content.clone();
+        corrupted[position] ^= 1;
+        std::fs::write(&path, corrupted).unwrap();
+        assert_eq!(open().1, None, "byte {position}");
+    }
+}
+
+/// Applies every kind of fault to an index file, while the index is open and while it is closed.
+#[test]
+fn every_fault_of_a_timer_file_is_detected() {
+    let units = [300, 600, 900].map(|phy_offset| message(MINUTE, phy_offset));
+    let content = Vec::from_iter((0..).zip(units).flat_map(|(n, unit)| unit.encode(n)));
+
+    // `None` stands for a deleted file. An older version of a file is a truncated one.
+    let mut faulty_contents = vec![None, Some(vec![0; content.len()])];
+    for position in 0..content.len() {
+        let mut flipped = content.clone();
+        flipped[position] ^= 1 << (position % 8);
+        faulty_contents.extend([Some(flipped), Some(content[..position].to_vec())]);
+    }
+
+    for faulty_content in faulty_contents {
+        let dir = tempfile::tempdir().unwrap();
+        let reopen = |summary| {
+            TimerIndex::open(Arc::new(RealDisk), dir.path().to_owned(), 0, summary).unwrap()
+        };
+        let mut index = reopen(TimerIndexSummary::default());
+        index.add(&units).unwrap();
+        let summary = index.summary(0);
+        assert!(!reopen(summary).is_corrupted());
+
+        match &faulty_content {
+            Some(bytes) => std::fs::write(index.path(0), bytes).unwrap(),
+            None => std::fs::remove_file(index.path(0)).unwrap(),
+        }
+        // An entry that is added later must not make up for a lost one.
+        index.add(&[message(90 * MINUTE, 1200)]).unwrap();
+
+        for mut index in [reopen(summary), index] {
+            assert!(index.entries_stored_only_in(0, 0..1000).is_err());
+            assert!(index.take_due(MINUTE).is_err());
+            assert!(index.is_corrupted(), "{faulty_content:?}");
+            assert!(reopen(index.summary(0)).is_corrupted());
+        }
+    }
+}
+
+#[test]
+fn damaged_entries_that_are_newer_than_the_summary_are_not_corruption() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut index = open_index(dir.path().to_owned(), 0);
+    index.add(&[message(5, 1)]).unwrap();
+    let summary = index.summary(0);
+    index.add(&[message(5, 2), message(5, 3)]).unwrap();
+    let file = OpenOptions::new().write(true).open(index.path(0)).unwrap();
+    file.write_all_at(&[0; ENTRY_BYTES], ENTRY_BYTES as u64)
+        .unwrap();
+
+    let mut reopened =
+        TimerIndex::open(Arc::new(RealDisk), dir.path().to_owned(), 0, summary).unwrap();
+    let (_, units) = reopened.take_due(5).unwrap().unwrap();
+    assert_eq!(units, [message(5, 1), message(5, 3)]);
 }

@@ -255,6 +255,9 @@ impl ApacheTimerWheelFiles {
         let precision = params.precision_ms.max(1);
         let current_slot_ms = params.now_ms.div_euclid(precision) * precision;
 
+        // If the index is corrupted, fail while the previous export is still complete.
+        index.for_each(progress.read_time_ms, |_| Ok(()))?;
+
         let mut timer_log = self.replace_timer_log(params.timer_log_file_size)?;
         let slots = timer_log.push_waiting_messages(index, progress, params, current_slot_ms)?;
 

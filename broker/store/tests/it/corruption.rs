@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use store::{
-    GetMessageStatus, LogCopy, MessageStore, RepairOutcome, RepairPlan, StoreConfig, VerifyCursor,
+    Disk, GetMessageStatus, LogCopy, MessageStore, RealDisk, RepairOutcome, RepairPlan, StoppedLog,
+    StoreConfig, VerifyCursor,
 };
 use tempfile::TempDir;
 
@@ -145,6 +146,7 @@ pub(crate) fn copy_for(plan: &RepairPlan, other: &MessageStore) -> LogCopy {
     LogCopy {
         wanted: read(&plan.wanted),
         anchor: read(&plan.anchor),
+        preceding: read(&plan.preceding),
         confirm_offset: other.confirm_offset(),
     }
 }
@@ -152,6 +154,28 @@ pub(crate) fn copy_for(plan: &RepairPlan, other: &MessageStore) -> LogCopy {
 pub(crate) fn next_plan(store: &MessageStore) -> Option<RepairPlan> {
     let ranges = store.corruption_report().awaiting_repair;
     store.plan_repair(ranges.first()?.range.start).unwrap()
+}
+
+/// Repairs the log of a stopped store from `other`, as a starting broker does. Returns the number of
+/// repairs.
+pub(crate) fn repair_stopped(
+    config: &StoreConfig,
+    disk: &Arc<dyn Disk>,
+    other: &MessageStore,
+) -> u64 {
+    let Ok(Some(log)) = StoppedLog::open_if_corrupted(config, disk) else {
+        return 0;
+    };
+
+    let mut position = u64::MAX;
+    while let Some(range) = log.range_before(position) {
+        let plan = log.plan_repair(range.start).unwrap();
+        let outcome = plan.map(|plan| log.repair(&plan, &copy_for(&plan, other)).unwrap());
+        if outcome != Some(RepairOutcome::Repaired) {
+            position = range.start;
+        }
+    }
+    log.repaired_count()
 }
 
 /// Repairs the first listed range from `other`.
@@ -274,12 +298,20 @@ fn a_record_of_another_history_is_not_a_copy() {
     assert_eq!(scrub(&store), std::slice::from_ref(victim));
     assert_eq!(repair(&store, &other), RepairOutcome::NoIntactCopy);
 
-    // Without the records that follow, only a confirmed record is accepted.
+    // Without the records that follow, the record before the range tells the histories apart.
     let plan = next_plan(&store).unwrap();
-    let unconfirmed_copy = LogCopy {
+    let unanchored_copy = LogCopy {
         anchor: Vec::new(),
-        confirm_offset: victim.start,
         ..copy_for(&plan, &other)
+    };
+    let outcome = store.repair(&plan, &unanchored_copy).unwrap();
+    assert_eq!(outcome, RepairOutcome::NoIntactCopy);
+
+    // If that record is corrupted in the copy, only a confirmed record is accepted.
+    let unconfirmed_copy = LogCopy {
+        preceding: vec![0; unanchored_copy.preceding.len()],
+        confirm_offset: victim.start,
+        ..unanchored_copy
     };
     let outcome = store.repair(&plan, &unconfirmed_copy).unwrap();
     assert_eq!(outcome, RepairOutcome::Undecided);
@@ -563,6 +595,20 @@ fn corrupted_queue_entries_are_rebuilt_from_the_log() {
 }
 
 #[test]
+fn a_record_is_found_by_its_position_although_its_queue_entry_is_corrupted() {
+    let member = Member::new(false, 1_000);
+    let store = member.start();
+    let unit_start = VICTIM as u64 * 20;
+
+    for position in unit_start..unit_start + 12 {
+        flip_bit(&member.first_queue_file(), position);
+        let record = store.record_at(member.records[VICTIM].start).unwrap();
+        let expected = message_body(VICTIM as u8);
+        assert_eq!(record.as_deref().map(body), Some(&*expected), "{position}");
+    }
+}
+
+#[test]
 fn entries_whose_offsets_apache_has_shifted_are_delivered_unchanged() {
     let member = Member::new(false, 1_000);
     let store = member.start();
@@ -614,6 +660,86 @@ fn a_body_that_imitates_a_record_is_not_taken_for_corruption() {
         assert_eq!(store.verify(start..end, cursor).unwrap(), end);
     }
     assert_eq!(store.corruption_report(), Default::default());
+}
+
+#[test]
+fn the_loss_of_the_whole_log_is_reported_until_it_is_acknowledged() {
+    for is_raft in [false, true] {
+        let member = Member::new(is_raft, 1_000);
+        fs::remove_dir_all(member.first_log_file().parent().unwrap()).unwrap();
+        fs::remove_dir_all(member.directory.path().join("consumequeue")).unwrap();
+
+        for (is_reported, is_acknowledged) in [(true, false), (true, true), (false, false)] {
+            let store = member.start();
+            assert_eq!(store.has_lost_synced_records(), is_reported);
+            if is_acknowledged {
+                store.acknowledge_lost_records();
+            }
+            store.shutdown();
+        }
+    }
+}
+
+#[test]
+fn a_stopped_log_takes_no_record_from_another_history() {
+    let disk: Arc<dyn Disk> = Arc::new(RealDisk);
+    for is_raft in [false, true] {
+        let member = Member::new(is_raft, 1_000);
+        overwrite(&member.first_log_file(), 0, &[0; 200]);
+
+        for (time_ms, repair_count) in [(2_000, 0), (1_000, 1)] {
+            let other_member = Member::new(is_raft, time_ms);
+            let other = other_member.start();
+            assert_eq!(repair_stopped(&member.config, &disk, &other), repair_count);
+        }
+        assert_eq!(consume(&member.start()), all_bodies());
+    }
+}
+
+#[test]
+fn an_entry_in_the_lost_end_of_an_old_raft_file_is_repaired_when_it_is_needed() {
+    let member = Member::new(true, 1_000);
+    let other_member = Member::new(true, 1_000);
+    let other = other_member.start();
+    let file = fs::File::options()
+        .write(true)
+        .open(member.first_log_file());
+    file.unwrap().set_len(member.records[10].start).unwrap();
+
+    let store = member.start();
+    let index = VICTIM as u64;
+    assert!(store.frame(index).is_err());
+    assert_eq!(repair(&store, &other), RepairOutcome::Repaired);
+    assert_eq!(store.frame(index).unwrap(), other.frame(index).unwrap());
+}
+
+#[test]
+fn a_missing_file_is_not_copied_from_a_member_that_has_lost_it_too() {
+    let members = [(); 3].map(|()| Member::new(false, 1_000));
+    let file_bytes = members[0].config.segment_size;
+    let second_file = |member: &Member| {
+        let name = format!("{file_bytes:020}");
+        member.first_log_file().with_file_name(name)
+    };
+    fs::remove_file(second_file(&members[0])).unwrap();
+    fs::remove_file(second_file(&members[1])).unwrap();
+    let [store, without_copy, with_copy] = members.each_ref().map(Member::start);
+
+    // A file that is given up stays missing, so that it can be put back.
+    without_copy
+        .give_up(&next_plan(&without_copy).unwrap())
+        .unwrap();
+    assert!(consume(&without_copy).len() < all_bodies().len());
+    assert!(!second_file(&members[1]).exists());
+
+    assert_eq!(repair(&store, &without_copy), RepairOutcome::NoIntactCopy);
+    assert_eq!(repair(&store, &with_copy), RepairOutcome::Repaired);
+    assert_eq!(consume(&store), all_bodies());
+
+    // The new file must not keep later files from expiring.
+    let modified = |path: PathBuf| fs::metadata(path).unwrap().modified().unwrap();
+    let third_file = second_file(&members[0]).with_file_name(format!("{:020}", 2 * file_bytes));
+    assert_eq!(modified(second_file(&members[0])), modified(third_file));
 }
 
 #[test]

@@ -431,7 +431,8 @@ fn retention_of_a_raft_log_continues_after_a_failed_removal() {
 /// Opens a timer index that has one file with one entry. Also returns the path of that file.
 fn timer_index(dir: &std::path::Path) -> (Arc<FaultyDisk>, TimerIndex, std::path::PathBuf) {
     let disk = Arc::new(FaultyDisk::default());
-    let mut index = TimerIndex::open(disk.clone(), dir.to_owned(), 0).unwrap();
+    let summary = store::TimerIndexSummary::default();
+    let mut index = TimerIndex::open(disk.clone(), dir.to_owned(), 0, summary).unwrap();
     let entry = TimerIndexEntry {
         due_ms: 1_000,
         phy_offset: 0,

@@ -7,18 +7,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::io::{self, IoSlice};
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use store::{
-    FRAME_HEADER, GetMessageRequest, MessageFilter, MessageStore, StoreBackgroundTaskKind,
-    StoreConfig,
+    Disk, FRAME_HEADER, GetMessageRequest, MessageFilter, MessageStore, RealDisk,
+    StoreBackgroundTaskKind, StoreConfig,
 };
 
 use crate::common::*;
-use crate::corruption::{copy_for, next_plan, scrub};
+use crate::corruption::{copy_for, repair_stopped};
 use crate::frames::{commit_all, framed, lead};
 use crate::power::another_boot;
 
@@ -28,6 +29,7 @@ const MESSAGE_COUNT: usize = 45;
 const SYNCED_COUNT: usize = 30;
 const SEGMENT_BYTES: u64 = 4096;
 const SECTOR_BYTES: usize = 512;
+const PAGE_BYTES: u64 = 4096;
 /// Nearly all fields have at least this size, so a bit is flipped in every fourth byte.
 const FIELD_BYTES: usize = 4;
 const LIGHT_QUEUE: &str = "%LMQ%light";
@@ -66,15 +68,59 @@ enum Fault {
     Truncate { len: usize },
     Delete,
     OlderVersion,
+    UnreadableFirstPage,
 }
 
 impl Fault {
-    /// Says whether the fault changes bytes of a file, or removes them.
+    /// Says whether the fault changes bytes of a file, removes them, or makes them unreadable.
     fn class(self) -> &'static str {
         match self {
             Self::FlipBit { .. } | Self::ZeroSector { .. } => "corrupted",
             Self::Truncate { .. } | Self::Delete | Self::OlderVersion => "incomplete",
+            Self::UnreadableFirstPage => "unreadable",
         }
+    }
+}
+
+/// A disk that cannot read the first page of one file, until that whole page is written again. As in
+/// Linux, a write to a part of the page fails too.
+#[derive(Default)]
+struct BadPageDisk {
+    bad_inode: Mutex<Option<u64>>,
+}
+
+impl BadPageDisk {
+    fn check(&self, file: &fs::File, position: u64, written_len: usize) -> io::Result<()> {
+        let mut bad_inode = self.bad_inode.lock().unwrap();
+        if bad_inode.is_none() || position >= PAGE_BYTES {
+            return Ok(());
+        }
+
+        let metadata = file.metadata()?;
+        if *bad_inode != Some(metadata.ino()) {
+            return Ok(());
+        }
+        if position == 0 && written_len as u64 >= PAGE_BYTES.min(metadata.len()) {
+            *bad_inode = None;
+            return Ok(());
+        }
+        Err(rustix::io::Errno::IO.into())
+    }
+}
+
+impl Disk for BadPageDisk {
+    fn read_at(&self, file: &fs::File, buffer: &mut [u8], position: u64) -> io::Result<usize> {
+        self.check(file, position, 0)?;
+        RealDisk.read_at(file, buffer, position)
+    }
+
+    fn write_at(&self, file: &fs::File, buffers: &[IoSlice<'_>], at: u64) -> io::Result<usize> {
+        self.check(file, at, buffers.iter().map(|buffer| buffer.len()).sum())?;
+        RealDisk.write_at(file, buffers, at)
+    }
+
+    fn sync_data(&self, file: &fs::File) -> io::Result<()> {
+        RealDisk.sync_data(file)
     }
 }
 
@@ -241,6 +287,18 @@ impl Original {
         name.to_str()?.parse().ok()
     }
 
+    /// Returns the class of a fault. Two faults at the ends of the log have classes of their own.
+    fn class_of(&self, path: &Path, fault: Fault) -> &'static str {
+        let log_end = self.store.written_offset();
+        match (fault, self.log_position_of(path)) {
+            (Fault::Delete, Some(0)) => "oldest-deleted",
+            (Fault::UnreadableFirstPage, Some(start)) if start + PAGE_BYTES >= log_end => {
+                "unreadable-end"
+            }
+            _ => fault.class(),
+        }
+    }
+
     /// Whether bits are flipped at this position of the log. That is done in the records that are
     /// special for recovery, in their frame headers, and in the padding that follows them.
     fn is_sampled(&self, position: u64) -> bool {
@@ -273,6 +331,7 @@ impl Original {
         faults.extend(sectors.map(|position| Fault::ZeroSector { position }));
         if used_len > 0 {
             faults.extend([0, used_len / 2].map(|len| Fault::Truncate { len }));
+            faults.push(Fault::UnreadableFirstPage);
         }
         if self
             .older_files
@@ -301,7 +360,7 @@ impl Original {
     }
 
     /// Applies a fault. The file is changed in place, so that a running store sees the change.
-    fn inject(&self, root: &Path, path: &Path, fault: Fault) {
+    fn inject(&self, disk: &BadPageDisk, root: &Path, path: &Path, fault: Fault) {
         let Ok(mut content) = fs::read(root.join(path)) else {
             return;
         };
@@ -321,6 +380,10 @@ impl Original {
             Fault::Truncate { len } => content.truncate(len),
             Fault::Delete => return fs::remove_file(root.join(path)).unwrap(),
             Fault::OlderVersion => content.clone_from(&self.older_files[path]),
+            Fault::UnreadableFirstPage => {
+                let inode = fs::metadata(root.join(path)).unwrap().ino();
+                *disk.bad_inode.lock().unwrap() = Some(inode);
+            }
         }
 
         let file = fs::OpenOptions::new()
@@ -340,9 +403,9 @@ struct Victim<'a> {
 }
 
 impl<'a> Victim<'a> {
-    fn start(original: &'a Original, root: &Path) -> Option<Self> {
+    fn start(original: &'a Original, root: &Path, disk: Arc<dyn Disk>) -> Option<Self> {
         let config = config(original.log, root);
-        let store = try_open(config, TestClock::at(TIME_MS), Arc::new(store::RealDisk)).ok()?;
+        let store = try_open(config, TestClock::at(TIME_MS), disk).ok()?;
         // The test repairs between two reads, so a read must fail at once instead of waiting.
         store.on_corruption(Box::new(|| {}));
         store.stop_waiting_for_disk();
@@ -355,11 +418,13 @@ impl<'a> Victim<'a> {
 
     /// Repairs every listed range that the original has a copy of.
     fn repair(&self) {
+        self.store.examine_failed_read();
         for _ in 0..MESSAGE_COUNT {
-            if self.store.corruption_report().awaiting_repair.is_empty() {
+            let listed = self.store.corruption_report().awaiting_repair;
+            let Some(first) = listed.first() else {
                 return;
-            }
-            if let Some(plan) = next_plan(&self.store) {
+            };
+            if let Ok(Some(plan)) = self.store.plan_repair(first.range.start) {
                 let copy = copy_for(&plan, &self.original.store);
                 let _ = self.store.repair(&plan, &copy);
             }
@@ -440,8 +505,11 @@ impl<'a> Victim<'a> {
             self.consume(topic, MessageFilter::All, &expected);
         }
 
-        scrub(&self.store);
-        self.repair();
+        let mut remaining = self.store.begin_scrub();
+        while !remaining.is_empty() {
+            let _ = self.store.scrub(&mut remaining, SEGMENT_BYTES);
+            self.repair();
+        }
         if !self.violations.contains(&Violation::SkipsMessage) {
             for (topic, expected) in expected_queues() {
                 self.consume(topic, MessageFilter::Tags(&[TAG_HASH]), &expected);
@@ -475,27 +543,44 @@ fn log_bytes(store: &MessageStore) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-fn run_case(original: &Original, moment: Moment, path: &Path, fault: Fault) -> BTreeSet<Violation> {
+/// One fault in one file.
+#[derive(Clone, Copy, Debug)]
+struct Case<'a> {
+    moment: Moment,
+    path: &'a Path,
+    fault: Fault,
+    /// Whether the member with the intact copy responds only after the store has started.
+    starts_alone: bool,
+}
+
+/// Returns the violations, and whether the log was repaired before its recovery.
+fn run_case(original: &Original, case: Case<'_>) -> (BTreeSet<Violation>, bool) {
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path();
-    write_files(root, original.files_at(moment));
-    if moment == Moment::AfterPowerCut {
+    write_files(root, original.files_at(case.moment));
+    if case.moment == Moment::AfterPowerCut {
         another_boot(root);
     }
 
-    if moment != Moment::Running {
-        original.inject(root, path, fault);
+    let bad_disk = Arc::new(BadPageDisk::default());
+    let disk: Arc<dyn Disk> = bad_disk.clone();
+    if case.moment != Moment::Running {
+        original.inject(&bad_disk, root, case.path, case.fault);
     }
     let intact_end = original.intact_end(root);
-    let Some(mut victim) = Victim::start(original, root) else {
-        return BTreeSet::from([Violation::RefusesToStart]);
+
+    let is_repaired_early = !case.starts_alone
+        && repair_stopped(&config(original.log, root), &disk, &original.store) > 0;
+    let Some(mut victim) = Victim::start(original, root, disk) else {
+        let violations = BTreeSet::from([Violation::RefusesToStart]);
+        return (violations, is_repaired_early);
     };
-    if moment == Moment::Running {
-        original.inject(root, path, fault);
+    if case.moment == Moment::Running {
+        original.inject(&bad_disk, root, case.path, case.fault);
     }
 
     victim.catch_up(intact_end);
-    victim.check()
+    (victim.check(), is_repaired_early)
 }
 
 /// Returns the path of a file without the parts that differ among the files of one kind.
@@ -534,13 +619,29 @@ fn check_all_faults(log: Log, moment: Moment) {
     let mut examples = BTreeMap::new();
     for (path, content) in original.files_at(moment) {
         for fault in original.faults_of(path, content) {
-            // The test's output is shown only after a failure.
-            let case = format!("{fault:?} in {}", path.display());
-            println!("{case}");
+            for (starts_alone, suffix) in [(false, ""), (true, "-alone")] {
+                let case = Case {
+                    moment,
+                    path,
+                    fault,
+                    starts_alone,
+                };
+                // The test's output is shown only after a failure.
+                println!("{case:?}");
 
-            for violation in run_case(&original, moment, path, fault) {
-                let row = format!("{} {} {violation:?}", kind_of(path), fault.class());
-                examples.entry(row).or_insert_with(|| case.clone());
+                let (violations, is_repaired_early) = run_case(&original, case);
+                for violation in violations {
+                    let class = original.class_of(path, fault);
+                    let row = format!("{} {class}{suffix} {violation:?}", kind_of(path));
+                    let example = || format!("{fault:?} in {}", path.display());
+                    examples.entry(row).or_insert_with(example);
+                }
+
+                // Starting alone makes a difference only if a copy was used. A dledger member waits
+                // for that copy.
+                if !is_repaired_early || log == Log::Raft {
+                    break;
+                }
             }
         }
     }

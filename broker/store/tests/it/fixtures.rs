@@ -240,6 +240,25 @@ fn without(names: &[&str], name: &str) -> (tempfile::TempDir, Arc<MessageStore>,
 }
 
 #[test]
+fn intact_queues_and_index_files_of_apache_are_not_rebuilt() {
+    for name in ["4.9.7-clean", "4.9.7-killed", "5.3.3-clean", "5.3.3-killed"] {
+        let (_dir, store, _) = without(&[], name);
+        for (topic, queue_ids) in store.queues() {
+            for queue_id in queue_ids {
+                let entries = store.verified_queue_entries(&topic, queue_id, 0, usize::MAX);
+                entries.unwrap();
+            }
+        }
+        crate::corruption::scrub(&store);
+
+        let report = store.corruption_report();
+        assert!(report.scrubbed_bytes > 0, "{name}");
+        assert_eq!(report.rebuilt_queue_entry_count, 0, "{name}");
+        assert_eq!(report.rebuilt_index_count, 0, "{name}");
+    }
+}
+
+#[test]
 fn queues_and_index_are_rebuilt_from_the_log_alone() {
     for names in [
         &["consumequeue"][..],

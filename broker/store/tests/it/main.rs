@@ -19,4 +19,5 @@ mod many;
 mod missing;
 mod model;
 mod power;
+mod rebuild;
 mod truncation_faults;

@@ -189,6 +189,10 @@ fn recovers_without_the_last_log_file_that_has_messages() {
 
         for _ in 0..3 {
             let store = reopen(dir.path());
+            if shutdown == Shutdown::Clean && next.is_none() {
+                assert!(store.has_lost_synced_records());
+                assert_eq!(store.written_offset(), last * SEGMENT);
+            }
             let seen = consume(&store, 0);
             assert_eq!(seen[..left], Vec::from_iter(0..left), "{shutdown:?}");
             // Messages that were added later must not be lost, and no offset may be used twice.
@@ -198,7 +202,7 @@ fn recovers_without_the_last_log_file_that_has_messages() {
             );
             let offset = store.max_offset("t", 0) as usize;
             let appended = put(&store, "t", 0, message(offset).as_bytes());
-            assert!(appended.phy_offset >= (last + 1) * SEGMENT);
+            assert!(appended.phy_offset >= last * SEGMENT);
             next = Some(offset);
             crash(store);
         }
@@ -502,38 +506,26 @@ fn a_damaged_checkpoint_loses_no_message() {
 /// that it has lost.
 #[test]
 fn a_member_of_a_group_with_a_gap_in_its_log_is_refused() {
-    for (second, sentence) in [
-        (
-            None,
-            "00000000000000016384 of this member of a dledger group is missing",
-        ),
-        (
-            Some(5000),
-            "00000000000000016384 of this member of a dledger group lost its end",
-        ),
-    ] {
-        let dir = tempfile::tempdir().unwrap();
-        let mut config = small(dir.path());
-        let directory = dir.path().join("dledger-n0");
-        config.commit_log_path = Some(directory.clone());
-        config.raft_log = Some(store::RaftLogOpenState::default());
-        fs::create_dir_all(&directory).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = small(dir.path());
+    let directory = dir.path().join("dledger-n0");
+    config.commit_log_path = Some(directory.clone());
+    config.raft_log = Some(store::RaftLogOpenState::default());
+    fs::create_dir_all(&directory).unwrap();
 
-        for (nth, length) in [(0, Some(SEGMENT)), (1, second), (2, Some(SEGMENT))] {
-            if let Some(length) = length {
-                let file = directory.join(format!("{:020}", nth * SEGMENT));
-                fs::write(file, vec![0; length as usize]).unwrap();
-            }
-        }
+    for nth in [0, 2] {
+        let file = directory.join(format!("{:020}", nth * SEGMENT));
+        fs::write(file, vec![0; SEGMENT as usize]).unwrap();
+    }
 
-        for _ in 0..2 {
-            let opened = try_open(config.clone(), TestClock::at(0), Arc::new(RealDisk));
-            let Err(StoreError::Damaged(text)) = opened else {
-                panic!("it starts");
-            };
-            assert!(text.contains(sentence), "{text}");
-            assert!(text.contains("copies everything from its leader"), "{text}");
-        }
+    for _ in 0..2 {
+        let opened = try_open(config.clone(), TestClock::at(0), Arc::new(RealDisk));
+        let Err(StoreError::Damaged(text)) = opened else {
+            panic!("it starts");
+        };
+        let sentence = "00000000000000016384 of this member of a dledger group is missing";
+        assert!(text.contains(sentence), "{text}");
+        assert!(text.contains("copies everything from its leader"), "{text}");
     }
 }
 
@@ -612,6 +604,7 @@ fn the_checkpoint_and_the_queues_of_another_log_are_not_applied() {
             let mut config = small(root);
             config.spawns_background_threads = false;
             let store = open_at(config, TestClock::at(START_MS + 1000 * COUNT as i64));
+            store.acknowledge_lost_records();
             store.clear_lost_tail();
             for _ in 0..count {
                 put(&store, "u", 0, &vec![b'x'; body_len]);

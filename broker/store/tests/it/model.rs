@@ -86,6 +86,10 @@ fn marked(root: &Path) -> u64 {
 /// message may get. It is needed because a queue must not reuse the offsets of expired messages,
 /// even if the queue is empty.
 fn check(store: &MessageStore, model: &[ModelMessage], floors: [i64; 4]) {
+    // The scrubber must not mistake the traces of a crash or a truncation for corruption.
+    crate::corruption::scrub(store);
+    assert_eq!(store.corruption_report().rebuilt_index_count, 0);
+
     store.check_invariants();
     assert_eq!(store.written_offset(), store.appended_offset());
     let mut queues: BTreeMap<i32, Vec<&ModelMessage>> = BTreeMap::new();

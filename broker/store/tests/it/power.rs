@@ -12,7 +12,7 @@ use std::time::Duration;
 use runtime::sync::Mutex;
 use store::{
     Disk, FlushDiskType, LastShutdown, MessageStore, RealDisk, StoreConfig, TimerDeliveryProgress,
-    TimerIndex, TimerIndexEntry, TimerProgressFiles, TimerRecordKind, timer_dir,
+    TimerIndex, TimerIndexEntry, TimerIndexSummary, TimerProgressFiles, TimerRecordKind, timer_dir,
 };
 
 use crate::common::*;
@@ -211,20 +211,22 @@ fn unsynced_timer_progress_is_not_trusted_at_the_second_start_after_a_power_cut(
 
     let store = open_on(&disk, config(dir.path()));
     let (mut files, _) = open_progress();
-    files.sync(&progress_at(1)).unwrap();
-    files.save(&progress_at(2)).unwrap();
+    let summary = TimerIndexSummary::default();
+    files.sync(&progress_at(1), summary).unwrap();
+    files.save(&progress_at(2), summary).unwrap();
     crash(store);
     another_boot(dir.path());
 
     open_on(&disk, config(dir.path())).shutdown();
-    assert_eq!(open_progress().1, Some(progress_at(1)));
+    assert_eq!(open_progress().1, Some((progress_at(1), summary)));
 }
 
 #[test]
 fn a_reopened_timer_index_syncs_the_entries_that_it_has_found() {
     let dir = tempfile::tempdir().unwrap();
     let disk = Arc::new(TornDisk::default());
-    let open_index = || TimerIndex::open(disk.clone(), dir.path().to_owned(), 0).unwrap();
+    let summary = TimerIndexSummary::default();
+    let open_index = || TimerIndex::open(disk.clone(), dir.path().to_owned(), 0, summary).unwrap();
     let entry = TimerIndexEntry {
         due_ms: 5,
         phy_offset: 100,

@@ -463,3 +463,69 @@ async fn a_recall_takes_effect_however_many_records_are_indexed_before_it() {
     assert_eq!(bodies(&rig, "T", 0).await, ["wanted"]);
     rig.stop().await;
 }
+
+/// Applies `fault` to the timer file with the latest due times, and checks that each message is
+/// still delivered once and on time.
+async fn check_timer_file_fault(fault: fn(&Path), is_stopped: bool) {
+    let clock = Arc::new(AdjustableClock::default());
+    let mut rig = rig(&clock).await;
+    for (body, hours) in [("delivered", 1), ("sooner", 3), ("a", 5), ("b", 5)] {
+        let due_ms = clock.now_ms() / 60_000 * 60_000 + hours * 3_600_000;
+        let properties = format!("TIMER_DELIVER_MS\u{1}{due_ms}\u{2}");
+        rig.admin.produce("T", 0, body, &properties).await;
+    }
+    indexed(&rig).await;
+    clock.set_forward(2 * HOUR);
+    eventually("the first message", async || delivered(&rig, "T", 0) == 1).await;
+
+    let latest_file = std::fs::read_dir(rig.directory.path().join("store/timers"))
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .filter(|path| path.file_name().unwrap().len() == 20)
+        .max()
+        .unwrap();
+    if is_stopped {
+        let directory = rig.stop().await;
+        fault(&latest_file);
+        let builder = TestBroker::builder().clock(Arc::clone(&clock));
+        rig = builder.directory(directory).start().await;
+    } else {
+        fault(&latest_file);
+    }
+
+    clock.set_forward(2 * HOUR);
+    eventually("the second message", async || delivered(&rig, "T", 0) >= 2).await;
+    assert_eq!(bodies(&rig, "T", 0).await, ["delivered", "sooner"]);
+
+    clock.set_forward(2 * HOUR);
+    eventually("all messages", async || delivered(&rig, "T", 0) >= 4).await;
+    let expected = ["delivered", "sooner", "a", "b"];
+    assert_eq!(bodies(&rig, "T", 0).await, expected);
+    rig.stop().await;
+}
+
+#[tokio::test]
+async fn a_corrupted_or_incomplete_timer_file_is_rebuilt_from_the_log() {
+    let faults: [fn(&Path); 4] = [
+        |path| {
+            let mut content = std::fs::read(path).unwrap();
+            content[7] ^= 1;
+            std::fs::write(path, content).unwrap();
+        },
+        |path| {
+            let content = std::fs::read(path).unwrap();
+            std::fs::write(path, &content[..content.len() / 2]).unwrap();
+        },
+        |path| std::fs::remove_file(path).unwrap(),
+        // Reading a symbolic link to a directory fails.
+        |path| {
+            std::fs::remove_file(path).unwrap();
+            std::os::unix::fs::symlink(".", path).unwrap();
+        },
+    ];
+    let checks = faults
+        .into_iter()
+        .flat_map(|fault| [false, true].map(|is_stopped| (fault, is_stopped)))
+        .map(|(fault, is_stopped)| Box::pin(check_timer_file_fault(fault, is_stopped)));
+    futures::future::join_all(checks).await;
+}

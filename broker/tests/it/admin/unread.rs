@@ -493,7 +493,11 @@ async fn delayed_messages_count_as_unread_although_the_settings_no_longer_allow_
     for delay in ["DELAY\u{1}18\u{2}", "TIMER_DELAY_SEC\u{1}3600\u{2}"] {
         rig.admin.produce("T", 0, "later", delay).await;
     }
-    assert_eq!(unread(&rig.admin).await["delayed"], 2);
+    // A timer message counts twice from its indexing until the progress is saved.
+    harness::eventually("both messages count once", async || {
+        unread(&rig.admin).await["delayed"] == 2
+    })
+    .await;
 
     let builder = TestBroker::builder().directory(rig.stop().await);
     let builder = builder.config(|config| {

@@ -12,7 +12,7 @@ use runtime::task::Handle;
 
 #[cfg(target_os = "linux")]
 pub use self::runner::replay_seeds;
-pub use self::runner::{run_seeds, step};
+pub use self::runner::{run_seeds, step, tolerate_failures};
 pub use self::server::SimulatedServer;
 pub use seeds::{replay_assignment, selected_seeds};
 

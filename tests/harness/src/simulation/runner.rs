@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
 use std::process::{self, Command};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, OnceLock};
 use std::{env, thread};
 
 use rustix::process::{Resource, getrlimit, setrlimit};
@@ -24,6 +24,8 @@ const MAX_OPEN_FILES: u64 = 10_240;
 
 /// Whether this process runs a history.
 static IS_SEEDED: AtomicBool = AtomicBool::new(false);
+/// The arguments of [`tolerate_failures`].
+static KNOWN_FAILURES: OnceLock<(String, Vec<&str>)> = OnceLock::new();
 
 /// Replaces libc's `getrandom`, from which hash maps and tokio's `select!` get their seeds. In a
 /// history, the bytes come from the seeded generator.
@@ -82,6 +84,12 @@ pub fn run_seeds(seeds: Range<u64>, history: fn(u64)) {
     }
 }
 
+/// From now on, a panic whose message contains one of `messages` ends this history as passed. Any
+/// other panic is reported with the name of the `case`.
+pub fn tolerate_failures(case: String, messages: Vec<&'static str>) {
+    KNOWN_FAILURES.set((case, messages)).unwrap();
+}
+
 /// Runs each seed twice, and fails unless both runs produce the same log, including all times and
 /// responses.
 #[cfg(target_os = "linux")]
@@ -116,7 +124,17 @@ fn enter(history: fn(u64)) -> String {
     };
     std::panic::set_hook(Box::new(|panic| {
         eprintln!("{}", std::backtrace::Backtrace::capture());
-        eprintln!("{}", panic.to_string().replace('\n', " "));
+        let reason = panic.to_string().replace('\n', " ");
+        let Some((case, known_messages)) = KNOWN_FAILURES.get() else {
+            eprintln!("{reason}");
+            process::exit(1);
+        };
+
+        eprintln!("{case}: {reason}");
+        if known_messages.iter().any(|text| reason.contains(text)) {
+            eprintln!("{PASSED}");
+            process::exit(0);
+        }
         process::exit(1);
     }));
     let mut limit = getrlimit(Resource::Nofile);

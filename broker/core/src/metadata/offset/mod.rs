@@ -282,11 +282,7 @@ impl ConsumerOffsetManager {
 
         // The modification time of a missing file is `None`, which compares as older than any real
         // time.
-        let modified_at = |path: &Path| {
-            let time = std::fs::metadata(path).and_then(|data| data.modified());
-            config_file::if_exists(path, time)
-        };
-        let source = if modified_at(&other_path)? > modified_at(&path)? {
+        let source = if config_file::modified_at(&other_path)? > config_file::modified_at(&path)? {
             &other_path
         } else {
             &path
@@ -959,6 +955,22 @@ impl ConsumerOffsetManager {
         names.map(|group| group.to_string()).collect()
     }
 
+    /// Returns the `candidates` whose group has any kind of offset on the topic, which must not be a
+    /// light queue. The table is locked only once for all of them.
+    pub(crate) fn filter_paired_with<T>(
+        &self,
+        topic: &str,
+        candidates: impl Iterator<Item = T>,
+        group_of: impl Fn(&T) -> &str,
+    ) -> Vec<T> {
+        let groups = self.offsets_by_group.read();
+        let is_paired = |candidate: &T| {
+            let topics = groups.get(group_of(candidate));
+            topics.is_some_and(|topics| topics.contains_key(topic))
+        };
+        candidates.filter(is_paired).collect()
+    }
+
     /// Groups that have committed offsets for the topic.
     pub fn groups_of_topic(&self, topic: &str) -> BTreeSet<String> {
         let groups = self.offsets_by_group.read();
@@ -1214,7 +1226,7 @@ impl ConsumerOffsetManager {
         if self.dirty.swap(false, Ordering::Relaxed) {
             let (text, _) = self.encode_json(OffsetJsonForm::File);
             self.file_bytes.store(text.len(), Ordering::Relaxed);
-            config_writer.save(self.path.clone(), config_file::with_checksum(&text));
+            config_writer.save(self.path.clone(), text);
         }
     }
 

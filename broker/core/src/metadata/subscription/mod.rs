@@ -435,8 +435,7 @@ impl SubscriptionGroupManager {
         // encoded later, outside the lock.
         let inner = Arc::clone(&self.inner);
         self.config_writer.save_later(self.path.clone(), move || {
-            let text = json::to_string_pretty(&SubscriptionGroupTables::wrapper(&inner));
-            config_file::with_checksum(&text)
+            json::to_string_pretty(&SubscriptionGroupTables::wrapper(&inner))
         });
     }
 }

@@ -970,8 +970,7 @@ impl TopicConfigManager {
         // Defer the encoding of the table. Encoding a large table is slow, and more changes may
         // follow immediately.
         self.config_writer.save_later(self.path.clone(), move || {
-            let text = json::to_string_pretty(&table.wrapper(table.sorted()));
-            config_file::with_checksum(&text)
+            json::to_string_pretty(&table.wrapper(table.sorted()))
         });
     }
 }

@@ -1,7 +1,10 @@
 //! The files of a member in controller mode: upstream's `epochFileCheckpoint` and `brokerIdentity`,
 //! our own `memberState`, and copies of the bytes that were truncated from its log.
+//!
+//! `memberState` repeats the content of the other two files, and holds everything twice, with
+//! checksums. Corruption in one of the three files is therefore repaired at startup. A member that
+//! has lost both copies in `memberState` is untrusted, like a member without that file.
 
-use std::convert::Infallible;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -11,6 +14,8 @@ use broker_core::node::settings::BrokerSettings;
 use controller::epochs::MasterEpochHistory;
 use controller::member::{PersistentReplicaState, ReplicaStateMachine};
 use protocol::controller::ReplicaId;
+use protocol::file_checksum::{self, FileOrigin};
+use serde::{Deserialize, Serialize};
 use store::{Disk, LastShutdown, MessageStore};
 
 /// The maximum number of truncated bytes that are saved when the log is truncated.
@@ -19,8 +24,8 @@ const MAX_KEPT_BYTES: u64 = 64 << 20;
 const MAX_KEPT_COPIES: usize = 4;
 /// The size of the chunks in which truncated bytes are copied.
 const COPY_BYTES: u64 = 256 << 10;
-/// The size of a spare file is rounded up to a multiple of this block size. A spare file reserves
-/// disk space, so that [`write`](fn@write) also works on a full disk.
+/// The size of a disk block. The size of a spare file (see [`write`](fn@write)), and of each copy
+/// in `memberState`, is rounded up to a multiple of it.
 const BLOCK_BYTES: usize = 4 << 10;
 
 /// The id, the epochs and the state that a member saves in its [`ReplicaStateFiles`].
@@ -38,6 +43,33 @@ impl PersistedMemberState {
             epochs: member.epochs().clone(),
             state: member.stored(),
         }
+    }
+}
+
+/// The content of the file `memberState`.
+#[derive(Serialize, Deserialize)]
+struct MemberStateFile {
+    /// The content of `brokerIdentity`, which has no checksum of its own.
+    identity: String,
+    epochs: MasterEpochHistory,
+    state: PersistentReplicaState,
+}
+
+impl MemberStateFile {
+    /// Returns two equal lines of JSON, which share neither a disk block nor a line break.
+    fn encode(&self) -> io::Result<Vec<u8>> {
+        let line = file_checksum::add(&serde_json::to_string(self)?);
+        let mut copy = format!("\n{line}\n").into_bytes();
+        copy.resize(copy.len().next_multiple_of(BLOCK_BYTES), b'\n');
+        Ok(copy.repeat(2))
+    }
+
+    /// Decodes the first intact copy. Returns `None` if there is none.
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let is_intact = |line: &&[u8]| matches!(file_checksum::verify(line), Ok(FileOrigin::Own));
+        let lines = bytes.split(|byte| *byte == b'\n');
+        let line = lines.filter(|line| !line.is_empty()).find(is_intact)?;
+        serde_json::from_slice(line).ok()
     }
 }
 
@@ -79,32 +111,39 @@ impl ReplicaStateFiles {
     /// Call this at startup before anything else that can fail. If the start failed before this
     /// call, the next start would no longer detect the power cut.
     pub(crate) fn record_power_loss(&self, store: &MessageStore) -> io::Result<()> {
-        if store.was_log_replaced() {
+        // A power cut may have destroyed messages that this member has acknowledged, so the member
+        // can no longer be *trusted* to have them.
+        let was_log_replaced = store.was_log_replaced();
+        if was_log_replaced || store.last_shutdown() == LastShutdown::PowerLost {
+            // If the write fails, remove the file instead. That works even on a full disk, and a
+            // member without the file is untrusted too.
+            self.distrust(was_log_replaced)
+                .or_else(|_| remove(&*self.disk, &self.state_path))?;
+        }
+
+        if was_log_replaced {
             // The saved epochs belong to the old log, and would cause the new log to be truncated
             // at the wrong position. Without epochs, the member compares its log with the master's
             // by checksums.
             remove(&*self.disk, &self.epochs_backup())?;
             remove(&*self.disk, &self.epochs_path)?;
         }
+        Ok(())
+    }
 
-        // A power cut may have destroyed messages that this member has acknowledged, so the member
-        // can no longer be *trusted* to have them. A member without a state file is untrusted
-        // anyway.
-        if store.last_shutdown() != LastShutdown::PowerLost
-            || !self.disk.exists(&self.state_path)?
-        {
-            return Ok(());
-        }
-
-        let distrust = || {
-            let mut state: PersistentReplicaState =
-                read(&self.state_path, |t| serde_json::from_str(t))?;
-            state.is_trusted = false;
-            write(&*self.disk, &self.state_path, &serde_json::to_vec(&state)?)
+    /// Marks the member as untrusted in `memberState`. If the log was replaced, also removes the
+    /// epochs from that file.
+    fn distrust(&self, was_log_replaced: bool) -> io::Result<()> {
+        let Some(mut file) = MemberStateFile::decode(&read(&self.state_path)?) else {
+            // A corrupted file must not become readable again with its old content.
+            return remove(&*self.disk, &self.state_path);
         };
-        // If the write fails, remove the file instead. That works even on a full disk, and a member
-        // without the file is untrusted too.
-        distrust().or_else(|_| remove(&*self.disk, &self.state_path))
+
+        file.state.is_trusted = false;
+        if was_log_replaced {
+            file.epochs = MasterEpochHistory::default();
+        }
+        write(&*self.disk, &self.state_path, &file.encode()?)
     }
 
     /// Reads this broker's member id, its master epochs and its member state from their files. An
@@ -114,23 +153,7 @@ impl ReplicaStateFiles {
     /// The files describe the broker's log, but may be out of step with it. Values that do not
     /// apply to the current log are reset, both in the result and in the files.
     pub(super) fn load(&mut self, store: &MessageStore) -> io::Result<PersistedMemberState> {
-        // The identity file contains `cluster#name#id`.
-        let parse_id = |text: &str| {
-            text.trim()
-                .strip_prefix(&self.cluster_and_broker_name_prefix)
-                .and_then(|id| id.parse().ok())
-                .ok_or_else(|| {
-                    format!(
-                        "it does not name a member of {}",
-                        self.cluster_and_broker_name_prefix
-                    )
-                })
-        };
-        self.saved = PersistedMemberState {
-            id: read(&self.identity_path, parse_id)?,
-            epochs: self.read_epochs()?,
-            state: read(&self.state_path, |text| serde_json::from_str(text))?,
-        };
+        self.saved = self.read_and_repair()?;
 
         let mut corrected = self.saved.clone();
         if store.written_offset() == store.min_phy_offset() {
@@ -154,23 +177,110 @@ impl ReplicaStateFiles {
         Ok(corrected)
     }
 
-    /// Reads the epochs from the epoch file. If that file has no epochs, reads them from the backup
-    /// file instead. The backup exists because upstream overwrites the epoch file in place, and
-    /// copies the file before doing so.
-    fn read_epochs(&self) -> io::Result<MasterEpochHistory> {
-        let main_file = read(&self.epochs_path, MasterEpochHistory::decode);
-        if main_file.as_ref().is_ok_and(|epochs| epochs.highest() > 0) {
-            return main_file;
+    /// Reads the three files, and rewrites each file whose content was taken from another copy.
+    fn read_and_repair(&self) -> io::Result<PersistedMemberState> {
+        let state_bytes = read(&self.state_path)?;
+        let state_file = MemberStateFile::decode(&state_bytes);
+        match &state_file {
+            Some(file) => self.repair(&self.state_path, &state_bytes, &file.encode()?),
+            None if state_bytes.is_empty() => {}
+            None => {
+                tracing::error!(
+                    "{} is corrupted. This member is not elected until it has caught up with a master",
+                    self.state_path.display()
+                );
+                remove(&*self.disk, &self.state_path)?;
+            }
+        }
+
+        let member = PersistedMemberState {
+            id: self.read_id(state_file.as_ref())?,
+            epochs: self.read_epochs(state_file.as_ref())?,
+            state: state_file
+                .as_ref()
+                .map(|file| file.state)
+                .unwrap_or_default(),
+        };
+
+        // A crash within `save` can leave older epochs in `memberState`. A later repair of the epoch
+        // file must not use them.
+        if state_file.is_some_and(|file| file.epochs != member.epochs)
+            && let Err(error) = self.write_state_file(&member)
+        {
+            tracing::warn!(%error, "cannot update the copy of the epochs");
+        }
+        Ok(member)
+    }
+
+    /// Returns the member's id, or 0 if it has none yet. The id in `state_file` takes precedence
+    /// over the identity file, in which a flipped bit can yield the id of another member.
+    fn read_id(&self, state_file: Option<&MemberStateFile>) -> io::Result<ReplicaId> {
+        let prefix = &self.cluster_and_broker_name_prefix;
+        let id_in = |text: &str| text.trim().strip_prefix(prefix)?.parse::<ReplicaId>().ok();
+
+        let bytes = read(&self.identity_path)?;
+        let verified_id = state_file.and_then(|file| id_in(&file.identity));
+        match verified_id {
+            Some(id @ 1..) => {
+                self.repair(&self.identity_path, &bytes, self.identity(id).as_bytes());
+                Ok(id)
+            }
+            _ if bytes.is_empty() => Ok(0),
+            _ => id_in(&String::from_utf8_lossy(&bytes)).ok_or_else(|| {
+                let reason = format!("it does not name a member of {prefix}");
+                unusable(&self.identity_path, &reason)
+            }),
+        }
+    }
+
+    /// Reads the epochs from the epoch file. If that file has no epochs, takes them from
+    /// `state_file`, or else from the backup file. The backup exists because upstream overwrites
+    /// the epoch file in place, and copies the file before doing so.
+    fn read_epochs(&self, state_file: Option<&MemberStateFile>) -> io::Result<MasterEpochHistory> {
+        let epochs_in = |bytes: &[u8]| MasterEpochHistory::decode(&String::from_utf8_lossy(bytes));
+        let has_epochs = |epochs: &MasterEpochHistory| epochs.highest() > 0;
+
+        let bytes = read(&self.epochs_path)?;
+        let main_epochs = if bytes.is_empty() {
+            Ok(MasterEpochHistory::default())
+        } else {
+            epochs_in(&bytes).map_err(|error| unusable(&self.epochs_path, &error))
+        };
+        if main_epochs.as_ref().is_ok_and(has_epochs) {
+            return main_epochs;
+        }
+
+        if let Some(file) = state_file
+            && has_epochs(&file.epochs)
+        {
+            self.repair(&self.epochs_path, &bytes, file.epochs.encode().as_bytes());
+            return Ok(file.epochs.clone());
         }
 
         // If the backup cannot be decoded, a crash has left it incomplete, so ignore it. If reading
         // the backup fails with an I/O error, return that error, because the backup may still
         // contain all epochs.
-        let decode = |text: &str| Ok::<_, Infallible>(MasterEpochHistory::decode(text).ok());
-        let backup = read(&self.epochs_backup(), decode)?;
-        backup
-            .filter(|epochs| epochs.highest() > 0)
-            .map_or(main_file, Ok)
+        let backup_epochs = epochs_in(&read(&self.epochs_backup())?).ok();
+        backup_epochs.filter(has_epochs).map_or(main_epochs, Ok)
+    }
+
+    /// Rewrites the file at `path` if its `content` differs from `intact_content`. A failure is
+    /// only logged, because the intact copy remains.
+    fn repair(&self, path: &Path, content: &[u8], intact_content: &[u8]) {
+        if content == intact_content {
+            return;
+        }
+
+        let file = path.display();
+        match write(&*self.disk, path, intact_content) {
+            Ok(()) => tracing::error!("{file} was corrupted or missing, and has been repaired"),
+            Err(error) => tracing::error!(%error, "cannot repair {file}, which is corrupted"),
+        }
+    }
+
+    /// The content of the identity file: `cluster#name#id`.
+    fn identity(&self, id: ReplicaId) -> String {
+        format!("{}{id}", self.cluster_and_broker_name_prefix)
     }
 
     fn epochs_backup(&self) -> PathBuf {
@@ -188,7 +298,7 @@ impl ReplicaStateFiles {
     /// Writes and syncs the files that have changed.
     pub(super) fn save(&mut self, content: &PersistedMemberState) -> io::Result<()> {
         if content.id != self.saved.id {
-            let identity = format!("{}{}", self.cluster_and_broker_name_prefix, content.id);
+            let identity = self.identity(content.id);
             write(&*self.disk, &self.identity_path, identity.as_bytes())?;
         }
         if content.epochs != self.saved.epochs {
@@ -199,15 +309,20 @@ impl ReplicaStateFiles {
             )?;
             remove(&*self.disk, &self.epochs_backup())?;
         }
-        if content.state != self.saved.state {
-            write(
-                &*self.disk,
-                &self.state_path,
-                &serde_json::to_vec(&content.state)?,
-            )?;
+        if *content != self.saved {
+            self.write_state_file(content)?;
         }
         self.saved = content.clone();
         Ok(())
+    }
+
+    fn write_state_file(&self, content: &PersistedMemberState) -> io::Result<()> {
+        let file = MemberStateFile {
+            identity: self.identity(content.id),
+            epochs: content.epochs.clone(),
+            state: content.state,
+        };
+        write(&*self.disk, &self.state_path, &file.encode()?)
     }
 
     /// Removes the epochs and the member state. Call this when the broker starts with a fixed role,
@@ -233,17 +348,17 @@ fn with_path(path: &Path, error: &dyn std::fmt::Display) -> io::Error {
     io::Error::other(format!("{}: {error}", path.display()))
 }
 
-/// Reads and decodes a file. Returns the default value if the file is missing or empty.
-fn read<T: Default, E: std::fmt::Display>(
-    path: &Path,
-    decode: impl FnOnce(&str) -> Result<T, E>,
-) -> io::Result<T> {
+/// The error for a file that cannot be read or decoded.
+fn unusable(path: &Path, reason: &dyn std::fmt::Display) -> io::Error {
     let remedy = "Remove the file to let this member join its group again";
-    match fs::read_to_string(path) {
-        Ok(text) if text.is_empty() => Ok(T::default()),
-        Ok(text) => decode(&text).map_err(|why| with_path(path, &format_args!("{why}. {remedy}"))),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(T::default()),
-        Err(error) => Err(with_path(path, &error)),
+    with_path(path, &format_args!("{reason}. {remedy}"))
+}
+
+/// Reads a file. A missing file counts as empty.
+fn read(path: &Path) -> io::Result<Vec<u8>> {
+    match fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        result => result.map_err(|error| unusable(path, &error)),
     }
 }
 
@@ -317,21 +432,150 @@ pub(super) fn keep_truncated(
 
 #[cfg(test)]
 mod tests {
+    use broker_core::config_file::{self, ConfigFileWriter};
+    use harness::corrupted_versions;
+    use store::RealDisk;
+
     use super::*;
+
+    /// Loads a corrupted file and checks the result. Gets the original and the corrupted content.
+    type FileCheck<'a> = &'a dyn Fn(&[u8], &[u8]);
+
+    fn files_in(root: &Path) -> ReplicaStateFiles {
+        ReplicaStateFiles {
+            disk: Arc::new(RealDisk),
+            identity_path: root.join("brokerIdentity"),
+            epochs_path: root.join("epochFileCheckpoint"),
+            state_path: root.join("memberState"),
+            cluster_and_broker_name_prefix: "cluster#group#".to_owned(),
+            saved: PersistedMemberState::default(),
+        }
+    }
+
+    /// Saves the files of a trusted member with two epochs, and returns their content.
+    fn save_member(root: &Path) -> PersistedMemberState {
+        let mut member = PersistedMemberState {
+            id: 1,
+            epochs: MasterEpochHistory::default(),
+            state: PersistentReplicaState {
+                log_id: Some(77),
+                is_trusted: true,
+                replica_count: 3,
+                seen_state_version: 12,
+            },
+        };
+        member.epochs.begin(1, 0..0);
+        member.epochs.begin(2, 0..1_000);
+        files_in(root).save(&member).unwrap();
+        member
+    }
+
+    #[test]
+    fn a_corrupted_state_file_yields_its_original_content_or_counts_as_lost() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path();
+        let member = save_member(root);
+        let offsets_path = root.join("consumerOffset.json");
+        let writer = ConfigFileWriter::without_thread_on(Arc::new(RealDisk));
+        let offsets = r#"{"offsetTable":{"T@G":{0:150,1:7}},"stateLog":3}"#;
+        writer.save(offsets_path.clone(), offsets.to_owned());
+        assert!(writer.flush());
+
+        let check_offsets = |_: &[u8], _: &[u8]| {
+            assert!(!config_file::is_foreign(&offsets_path).unwrap());
+            let content = config_file::read::<serde_json::Value>(&offsets_path);
+            assert!(!matches!(content, Ok(Some(_))), "{content:?}");
+        };
+        let check_other_member_file = |_: &[u8], _: &[u8]| {
+            assert_eq!(files_in(root).read_and_repair().unwrap(), member);
+        };
+        let check_member_state = |original: &[u8], corrupted: &[u8]| {
+            let line = original[..BLOCK_BYTES].trim_ascii();
+            let mut expected = member.clone();
+            if !corrupted
+                .split(|byte| *byte == b'\n')
+                .any(|copy| copy == line)
+            {
+                assert!(corrupted.len() < BLOCK_BYTES, "one fault hit both copies");
+                expected.state = PersistentReplicaState::default();
+            }
+            assert_eq!(files_in(root).read_and_repair().unwrap(), expected);
+        };
+
+        let table: [(&str, FileCheck<'_>); 4] = [
+            ("consumerOffset.json", &check_offsets),
+            ("brokerIdentity", &check_other_member_file),
+            ("epochFileCheckpoint", &check_other_member_file),
+            ("memberState", &check_member_state),
+        ];
+        for (name, check) in table {
+            let path = root.join(name);
+            let original = fs::read(&path).unwrap();
+            for corrupted in corrupted_versions(&original) {
+                fs::write(&path, &corrupted).unwrap();
+                check(&original, &corrupted);
+            }
+            fs::write(&path, original).unwrap();
+        }
+    }
+
+    #[test]
+    fn corrupted_member_files_are_rewritten() {
+        let directory = tempfile::tempdir().unwrap();
+        save_member(directory.path());
+        let files = files_in(directory.path());
+
+        for path in [&files.identity_path, &files.epochs_path, &files.state_path] {
+            let original = fs::read(path).unwrap();
+            fs::write(path, [b"\xff", &original[1..]].concat()).unwrap();
+            files.read_and_repair().unwrap();
+            assert_eq!(fs::read(path).unwrap(), original);
+        }
+    }
+
+    #[test]
+    fn an_interrupted_save_leaves_no_older_epochs_for_a_later_repair() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut member = save_member(directory.path());
+        let files = files_in(directory.path());
+
+        member.epochs.begin(3, 0..2_000);
+        for epoch_file in [member.epochs.encode(), "corrupted".to_owned()] {
+            fs::write(&files.epochs_path, epoch_file).unwrap();
+            assert_eq!(files.read_and_repair().unwrap(), member);
+        }
+    }
+
+    #[test]
+    fn a_corrupted_file_without_another_copy_is_an_error() {
+        for name in ["brokerIdentity", "epochFileCheckpoint"] {
+            let directory = tempfile::tempdir().unwrap();
+            fs::write(directory.path().join(name), b"\xff").unwrap();
+            let result = files_in(directory.path()).read_and_repair();
+            let error = result.unwrap_err().to_string();
+            assert!(error.contains(name) && error.contains("Remove"), "{error}");
+        }
+    }
+
+    #[test]
+    fn the_epochs_of_a_replaced_log_do_not_return_from_the_member_state() {
+        let directory = tempfile::tempdir().unwrap();
+        save_member(directory.path());
+        let files = files_in(directory.path());
+
+        files.distrust(true).unwrap();
+        fs::remove_file(&files.epochs_path).unwrap();
+        let member = files.read_and_repair().unwrap();
+        assert_eq!((member.id, member.epochs.highest()), (1, 0));
+        assert!(!member.state.is_trusted);
+    }
 
     #[test]
     fn an_unreadable_backup_of_the_epochs_is_not_treated_as_empty() {
         let directory = tempfile::tempdir().unwrap();
-        let files = ReplicaStateFiles {
-            disk: Arc::new(store::RealDisk),
-            identity_path: PathBuf::new(),
-            epochs_path: directory.path().join("epochs"),
-            state_path: PathBuf::new(),
-            cluster_and_broker_name_prefix: String::new(),
-            saved: PersistedMemberState::default(),
-        };
-        assert_eq!(files.read_epochs().unwrap().highest(), 0);
+        let files = files_in(directory.path());
+        assert_eq!(files.read_epochs(None).unwrap().highest(), 0);
         fs::create_dir(files.epochs_backup()).unwrap();
-        assert!(files.read_epochs().is_err());
+        assert!(files.read_epochs(None).is_err());
     }
 }

@@ -27,7 +27,7 @@ pub(super) struct LightQueueJournal {
     pub(super) dir: PathBuf,
     pub(super) disk: Arc<dyn Disk>,
     /// A file that has reached this size gets no more entries.
-    file_size: u64,
+    pub(super) file_size: u64,
     /// The mutex is held while files are written, synced, truncated or deleted. Lock it before
     /// [`Self::files_by_start_position`] and [`Self::tail`].
     watermarks: Mutex<JournalWatermarks>,
@@ -312,6 +312,24 @@ impl LightQueueJournal {
                 .map_err(self.error("remove"))?;
             self.files_by_start_position.write().remove(&first);
         }
+        Ok(())
+    }
+
+    /// Takes over the directory and the content of `rebuilt`. The deleted files stay open in
+    /// `rebuilt`, because freeing their space can take long.
+    pub(super) fn replace_with(&self, rebuilt: &Self) -> Result<(), StoreError> {
+        let mut watermarks = self.watermarks.lock();
+        remove_directory(&*self.disk, &self.dir)?;
+        self.disk
+            .rename(&rebuilt.dir, &self.dir)
+            .map_err(self.error("rename"))?;
+
+        std::mem::swap(&mut *watermarks, &mut *rebuilt.watermarks.lock());
+        std::mem::swap(
+            &mut *self.files_by_start_position.write(),
+            &mut *rebuilt.files_by_start_position.write(),
+        );
+        std::mem::swap(&mut *self.tail.lock(), &mut *rebuilt.tail.lock());
         Ok(())
     }
 

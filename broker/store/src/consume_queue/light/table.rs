@@ -99,14 +99,17 @@ impl LightQueueIndex {
     }
 
     /// Replaces a damaged index by an empty one, which recovery then rebuilds from the log.
-    fn reset_for_rebuild(&self) -> Result<(), StoreError> {
+    pub(super) fn reset_for_rebuild(&self) -> Result<(), StoreError> {
         tracing::warn!(
             "the index of the light queues is damaged or missing, rebuilding it from the log"
         );
         self.clear()?;
+        self.create_first_file()
+    }
 
-        // Write one entry, so that the journal has a file. Without any file, the store would look
-        // as if it had no light queues.
+    /// Writes one entry to an empty journal. Without any file, the store would look as if it had no
+    /// light queues.
+    pub(super) fn create_first_file(&self) -> Result<(), StoreError> {
         self.journal.append(&JournalEntry {
             commit_log_point: CommitLogPoint::default(),
             queue_name: "",
@@ -151,6 +154,11 @@ impl LightQueueIndex {
             return Ok(());
         }
         self.save(&mut progress, None)
+    }
+
+    /// Saves the table, whether or not the journal has grown.
+    pub(crate) fn save_now(&self) -> Result<(), StoreError> {
+        self.save(&mut self.snapshot_progress.lock(), None)
     }
 
     /// Saves the state of all light queues to a file, the *table*. A new table is written first,
@@ -352,7 +360,7 @@ impl LightQueueIndex {
 
     fn damaged(&self, position: u64) -> StoreError {
         StoreError::Damaged(format!(
-            "the index of the light queues is damaged at {position}: stop the broker and delete {}",
+            "the index of the light queues is damaged at {position}, in {}",
             self.journal.dir.display()
         ))
     }
@@ -548,19 +556,11 @@ impl LightQueueIndex {
     pub(crate) fn clear(&self) -> Result<(), StoreError> {
         let mut progress = self.snapshot_progress.lock();
         let mut heads = self.queue_states.lock();
-        let former = std::mem::take(&mut *heads);
+        let mut former = std::mem::take(&mut *heads);
 
         // Pull requests that are waiting for messages still hold handles to their queues, so move
-        // the handles to the new table. The empty `update` call resets the offsets in each handle.
-        for handle in former
-            .handles_oldest_first
-            .into_iter()
-            .filter(|h| !h.is_deleted())
-        {
-            heads.queues_by_name.get_or_default(handle.topic()).handle = Some(handle.clone());
-            heads.update(handle.topic(), |_| {});
-            heads.handles_oldest_first.push_back(handle);
-        }
+        // the handles to the new table.
+        heads.adopt_handles(&mut former);
         drop(heads);
 
         self.reset_next_append_offsets();
