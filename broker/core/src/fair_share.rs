@@ -23,6 +23,9 @@ const REGISTRATIONS: MemoryPart = MemoryPart::new(12, 1);
 /// The memory for the subscriptions of consumer groups. The entry size is 1, so the capacity is in
 /// bytes.
 const SUBSCRIPTIONS: MemoryPart = MemoryPart::new(12, 1);
+/// The memory for the index of the timer messages that are due soon. The entry size is 1, so the
+/// capacity is in bytes.
+const TIMERS: MemoryPart = MemoryPart::new(48, 1);
 /// The memory for queue locks. The entry size is 1, so the capacity is in bytes.
 const QUEUE_LOCKS: MemoryPart = MemoryPart::new(9, 1);
 
@@ -59,8 +62,8 @@ impl MemoryPart {
 }
 
 /// Upper bounds on how much one user may hold of each shared resource. The bounds are derived from
-/// the process's memory limit. The bounds on connections, waiting requests and transactions apply
-/// only to ordinary users.
+/// the process's memory limit. The bounds on connections, waiting requests, transactions and timer
+/// messages apply only to ordinary users.
 ///
 /// All bounds are `usize::MAX` if the process has no memory limit. An explicit setting also lifts a
 /// bound: for example, `connections` is `usize::MAX` if `maxConnections` differs from its default.
@@ -88,6 +91,8 @@ pub struct UserCaps {
     pub subscription_bytes: usize,
     /// The memory for queue locks.
     pub queue_lock_bytes: usize,
+    /// The memory for the timer messages of one period of the timer index.
+    pub timer_bytes: usize,
 }
 
 impl UserCaps {
@@ -123,6 +128,7 @@ impl UserCaps {
             registration_bytes: capacity(REGISTRATIONS),
             subscription_bytes: capacity(SUBSCRIPTIONS),
             queue_lock_bytes: capacity(QUEUE_LOCKS),
+            timer_bytes: capacity(TIMERS),
         }
     }
 }

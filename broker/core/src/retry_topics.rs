@@ -70,12 +70,12 @@ impl BrokerMetadata {
         name: &'a str,
         requesting_group: Option<&str>,
     ) -> Option<(&'a str, &'a str)> {
-        let is_requester = |(group, _): &(&str, &str)| Some(*group) == requesting_group;
+        let requester = splits(name).find(|(group, _)| Some(*group) == requesting_group);
 
         // In a store that Apache's broker has written, several groups may share a retry topic.
         // Prefer the requesting group if it is one of them.
-        if let Some(owner) = self.pop_owners_with_offset(topic).find(is_requester) {
-            return Some(owner);
+        if requester.is_some_and(|(group, _)| self.offsets.query(group, topic, 0).is_some()) {
+            return requester;
         }
 
         let is_pull_retry_topic =
@@ -86,9 +86,7 @@ impl BrokerMetadata {
 
         // Choose any group that has an offset in the topic. If there is none, choose the requesting
         // group, provided that the name can be split into that group and a topic.
-        self.pop_owners_with_offset(topic)
-            .next()
-            .or_else(|| splits(name).find(is_requester))
+        self.pop_owners_with_offset(topic).next().or(requester)
     }
 
     /// Whether a retry topic holds the pop retries of a group other than `group`.
@@ -131,7 +129,10 @@ impl BrokerMetadata {
         topic: &'a str,
     ) -> impl Iterator<Item = (&'a str, &'a str)> {
         let name = topic.strip_prefix(RETRY_GROUP_TOPIC_PREFIX);
-        splits(name.unwrap_or_default())
+        let candidates = splits(name.unwrap_or_default());
+        self.offsets
+            .filter_paired_with(topic, candidates, |(group, _)| group)
+            .into_iter()
             .filter(move |(group, _)| self.offsets.query(group, topic, 0).is_some())
     }
 }

@@ -21,7 +21,7 @@ use crate::ack::{PendingSendAckTable, SendAckLevel, SendResponseEncoder};
 use crate::client::rebalance_lock::RebalanceLockManager;
 use crate::client::{
     ClientConnectionTable, ClientRegistrationMemoryTracker, ConsumerManager, ForcedRebalanceTable,
-    ProducerManager, RequestForwardingState, TopicRouteCache,
+    GroupsToNotify, ProducerManager, RequestForwardingState, TopicRouteCache,
 };
 use crate::cold_reads::ColdReadLimiter;
 use crate::config_file::ConfigFileWriter;
@@ -269,6 +269,8 @@ impl BrokerMetadata {
 pub struct ClientManagers {
     /// Consumers online.
     pub consumers: ConsumerManager,
+    /// The consumer groups that wait for a thread to notify their members.
+    pub groups_to_notify: GroupsToNotify,
     /// Producers online.
     pub producers: ProducerManager,
     /// Connections that have sent a heartbeat.
@@ -558,6 +560,7 @@ impl BrokerState {
             .limit()
             .set_user_cap(caps.transactions);
         self.pop_leases.batch_limit.set_user_cap(caps.pop_batches);
+        self.timer_shares.set_memory_cap(caps.timer_bytes);
         self.lite_subscriptions.set_user_caps(caps);
     }
 
@@ -674,8 +677,8 @@ impl BrokerState {
     }
 
     /// Deletes a topic together with its leases, offsets, statistics and waiting messages. Call
-    /// this method inside [`Self::change_state`], and call [`StateLog::remove_deleted_queues`]
-    /// afterwards. Blocks.
+    /// this method inside [`Self::change_state`], and persist the offsets there. Call
+    /// [`StateLog::remove_deleted_queues`] afterwards. Blocks.
     ///
     /// # Errors
     ///
@@ -689,22 +692,17 @@ impl BrokerState {
                 parent == Some(topic) || id.topic_kind.topic(group, popped) == topic
             });
         })?;
-
-        // Save the offsets now. Otherwise, if Apache's broker took over this store, it would apply
-        // the deleted topic's offsets to a new topic of the same name, and skip messages.
-        self.metadata.offsets.persist(&self.metadata.config_writer);
         self.node.stats.remove_topic(topic);
         Ok(())
     }
 
     /// Deletes a consumer group together with its lite subscriptions and statistics. If
     /// `deletes_offsets` is set, the group's offsets are deleted too. Call this method inside
-    /// [`Self::change_state`]. Blocks.
+    /// [`Self::change_state`], and persist the offsets there. Blocks.
     pub fn delete_group(&self, group: &str, deletes_offsets: bool) -> Result<(), PutError> {
         self.state_log.delete_group(group, deletes_offsets)?;
         self.lite_subscriptions
             .remove_clients(|key, _| key.group == group);
-        self.metadata.offsets.persist(&self.metadata.config_writer);
         self.node.stats.remove_group(group);
         Ok(())
     }

@@ -40,6 +40,9 @@ pub(crate) const CONNECTION_WINDOW: u32 = 4 << 20;
 /// most three quarters of the connection's window. The last quarter stays free for the calls that
 /// already have their memory.
 const MAX_WAITING_CALLS: u32 = CONNECTION_WINDOW / CALL_WINDOW / 4 * 3;
+/// A request whose decoded form is larger than this needs a long turn on the event loop. That is
+/// the size of about a thousand messages, not counting their bodies.
+const LONG_TURN_BYTES: usize = 2 << 20;
 /// Interval in which the progress of a peer is checked.
 pub(crate) const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 /// A long message is handed to HTTP/2 in slices of this size. HTTP/2 asks for the next slice only
@@ -172,15 +175,28 @@ impl ConnectionBudget {
         Some(requests.reserve(bytes).await)
     }
 
-    /// Waits for memory for the decoded form of a request. Returns `None` if too many calls of this
-    /// connection are already waiting.
-    pub(crate) async fn reserve_decoded(&self, bytes: usize) -> Option<DecodeReservation> {
-        if let Some(memory) = self.memory().try_reserve_decoded(bytes) {
-            return Some(memory);
-        }
+    /// Waits for memory for the decoded form of a request. If the request is expensive, also waits
+    /// for a long turn, in which the caller can decode and serve it. Returns `None` if too many
+    /// calls of this connection are already waiting for memory.
+    ///
+    /// `task_share` is the cell of the calling task.
+    pub(crate) async fn reserve_decoded(
+        &self,
+        bytes: usize,
+        task_share: &TimeShareCell,
+    ) -> Option<DecodeReservation> {
+        let memory = match self.memory().try_reserve_decoded(bytes) {
+            Some(memory) => memory,
+            None => {
+                let _permit = self.waiting_call_permits.try_acquire().ok()?;
+                self.memory().decoded_requests.reserve(bytes).await.into()
+            }
+        };
 
-        let _permit = self.waiting_call_permits.try_acquire().ok()?;
-        Some(self.memory().decoded_requests.reserve(bytes).await.into())
+        if bytes > LONG_TURN_BYTES {
+            task_share.long_turn().await;
+        }
+        Some(memory)
     }
 
     /// Whether unread responses hold so much memory that no long response may be added.
@@ -420,6 +436,22 @@ mod tests {
         connection.user_memory.get_or_init(|| user_memory);
         connection.set_authenticated();
         assert_eq!(connection.time_share.get(), user_share);
+    }
+
+    #[tokio::test]
+    async fn only_an_expensive_request_is_decoded_in_a_long_turn() {
+        use runtime::event_loop::{EventLoop, is_long_turn};
+
+        let connection = connection();
+        let time_share = connection.time_share.clone();
+        let task = async move {
+            let reserve = |bytes| connection.reserve_decoded(bytes, &connection.time_share);
+            drop(reserve(LONG_TURN_BYTES).await.unwrap());
+            assert!(!is_long_turn());
+            drop(reserve(LONG_TURN_BYTES + 1).await.unwrap());
+            assert!(is_long_turn());
+        };
+        EventLoop::default().run(time_share, task).await;
     }
 
     fn response(connection: &ConnectionBudget) -> AccountedBody<Full<Bytes>> {

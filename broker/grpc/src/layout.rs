@@ -1,9 +1,9 @@
-//! Limits the memory of a decoded request.
+//! Limits the memory and the steps for decoding a request.
 //!
 //! An empty entry of a protobuf list takes two bytes on the wire, but hundreds of bytes once it is
 //! decoded, and prost has no limit for lists. So [`decoded_bytes`] first walks over the encoded
 //! request without allocating, and estimates its decoded size. A [`Layout`] tells it where the
-//! lists are.
+//! lists and the nested messages are.
 
 use bytes::Buf;
 use prost::encoding::{DecodeContext, WireType, decode_key, skip_field};
@@ -14,6 +14,9 @@ use crate::message::*;
 /// they are not copied. The limit is enough for more than 10,000 messages or subscriptions.
 pub(crate) const MAX_DECODED_BYTES: usize = 40 << 20;
 
+/// What each encoded field costs in addition to its content. An empty, repeated or unknown field
+/// needs no memory, but it takes time. This charge limits the number of fields in a request.
+const FIELD_BYTES: usize = 32;
 /// A list doubles its capacity when it is full, so it can have two slots for each entry.
 const SLOTS_PER_ENTRY: usize = 2;
 /// The first allocation of a list has at least this many slots.
@@ -22,13 +25,13 @@ const MIN_LIST_SLOTS: usize = 4;
 const MAP_NODE_SLOTS: usize = 12;
 
 /// The fields of a message that need special accounting, by field number. Any other field costs its
-/// encoded length, which is right for a string, and for a nested message without lists.
+/// encoded length, which is right for a string or a number.
 pub type Layout = &'static [(u32, Field)];
 
 /// How a field is stored in the decoded message.
 #[derive(Clone, Copy, Debug)]
 pub enum Field {
-    /// A nested message that contains lists.
+    /// A nested message.
     Nested(Layout),
     /// A list or map.
     Repeated {
@@ -36,7 +39,8 @@ pub enum Field {
         slot_bytes: usize,
         /// The number of slots that the first entry allocates.
         min_slots: usize,
-        entry: Layout,
+        /// The layout of an entry, or `None` if the entries are strings.
+        entry: Option<Layout>,
     },
     /// A list of `i32`. On the wire, each number may take as little as one byte.
     Numbers,
@@ -46,7 +50,7 @@ pub enum Field {
 
 /// A message that clients send.
 pub trait GrpcRequest: prost::Message + Default {
-    /// The lists of the message.
+    /// The lists and the nested messages of the message.
     const LAYOUT: Layout;
 }
 
@@ -54,36 +58,61 @@ const fn list_of<T>(entry: Layout) -> Field {
     Field::Repeated {
         slot_bytes: size_of::<T>(),
         min_slots: MIN_LIST_SLOTS,
-        entry,
+        entry: Some(entry),
     }
 }
 
-const NO_LISTS: Layout = &[];
-const STRINGS: Field = list_of::<String>(NO_LISTS);
+/// The layout of a message that has only strings and numbers.
+const SCALARS: Layout = &[];
+/// A nested message that has only strings and numbers.
+const FLAT: Field = Field::Nested(SCALARS);
+const STRINGS: Field = Field::Repeated {
+    slot_bytes: size_of::<String>(),
+    min_slots: MIN_LIST_SLOTS,
+    entry: None,
+};
 const STRING_MAP: Field = Field::Repeated {
     slot_bytes: size_of::<(String, String)>(),
     min_slots: MAP_NODE_SLOTS,
-    entry: NO_LISTS,
+    entry: Some(SCALARS),
 };
 
-const ENDPOINTS: Field = Field::Nested(&[(2, list_of::<Address>(NO_LISTS))]);
+const ENDPOINTS: Field = Field::Nested(&[(2, list_of::<Address>(SCALARS))]);
 const BROKER: Field = Field::Nested(&[(3, ENDPOINTS)]);
-const MESSAGE_QUEUE: Field = Field::Nested(&[(4, BROKER), (5, Field::Numbers)]);
+const MESSAGE_QUEUE: Field = Field::Nested(&[(1, FLAT), (4, BROKER), (5, Field::Numbers)]);
 
-const SYSTEM_PROPERTIES: Field = Field::Nested(&[(2, STRINGS)]);
-const MESSAGE: Layout = &[(2, STRING_MAP), (3, SYSTEM_PROPERTIES), (4, Field::Shared)];
+const SYSTEM_PROPERTIES: Field = Field::Nested(&[
+    (2, STRINGS),
+    (4, FLAT),
+    (7, FLAT),
+    (9, FLAT),
+    (11, FLAT),
+    (15, FLAT),
+    (19, FLAT),
+    (20, FLAT),
+]);
+const MESSAGE: Layout = &[
+    (1, FLAT),
+    (2, STRING_MAP),
+    (3, SYSTEM_PROPERTIES),
+    (4, Field::Shared),
+];
 const RECOVER_TRANSACTION: Field = Field::Nested(&[(1, Field::Nested(MESSAGE))]);
 
-const CUSTOMIZED_BACKOFF: Field = Field::Nested(&[(1, list_of::<Duration>(NO_LISTS))]);
-const RETRY_POLICY: Field = Field::Nested(&[(3, CUSTOMIZED_BACKOFF)]);
-const PUBLISHING: Field = Field::Nested(&[(1, list_of::<Resource>(NO_LISTS))]);
-const SUBSCRIPTION: Field = Field::Nested(&[(2, list_of::<SubscriptionEntry>(NO_LISTS))]);
+const EXPONENTIAL_BACKOFF: Field = Field::Nested(&[(1, FLAT), (2, FLAT)]);
+const CUSTOMIZED_BACKOFF: Field = Field::Nested(&[(1, list_of::<Duration>(SCALARS))]);
+const RETRY_POLICY: Field = Field::Nested(&[(2, EXPONENTIAL_BACKOFF), (3, CUSTOMIZED_BACKOFF)]);
+const PUBLISHING: Field = Field::Nested(&[(1, list_of::<Resource>(SCALARS))]);
+const SUBSCRIPTION_ENTRIES: Field = list_of::<SubscriptionEntry>(&[(1, FLAT), (2, FLAT)]);
+const SUBSCRIPTION: Field = Field::Nested(&[(1, FLAT), (2, SUBSCRIPTION_ENTRIES), (5, FLAT)]);
 const METRIC: Field = Field::Nested(&[(2, ENDPOINTS)]);
 const SETTINGS: Field = Field::Nested(&[
     (2, ENDPOINTS),
     (3, RETRY_POLICY),
+    (4, FLAT),
     (5, PUBLISHING),
     (6, SUBSCRIPTION),
+    (7, FLAT),
     (8, METRIC),
 ]);
 
@@ -102,19 +131,21 @@ macro_rules! requests {
 }
 
 requests! {
-    AckMessageRequest: &[(3, list_of::<AckMessageEntry>(NO_LISTS))],
-    ChangeInvisibleDurationRequest: NO_LISTS,
-    EndTransactionRequest: NO_LISTS,
-    ForwardMessageToDeadLetterQueueRequest: NO_LISTS,
-    HeartbeatRequest: NO_LISTS,
-    NotifyClientTerminationRequest: NO_LISTS,
-    QueryAssignmentRequest: &[(3, ENDPOINTS)],
-    QueryRouteRequest: &[(2, ENDPOINTS)],
-    RecallMessageRequest: NO_LISTS,
-    ReceiveMessageRequest: &[(2, MESSAGE_QUEUE)],
+    AckMessageRequest: &[(1, FLAT), (2, FLAT), (3, list_of::<AckMessageEntry>(SCALARS))],
+    ChangeInvisibleDurationRequest: &[(1, FLAT), (2, FLAT), (4, FLAT)],
+    EndTransactionRequest: &[(1, FLAT)],
+    ForwardMessageToDeadLetterQueueRequest: &[(1, FLAT), (2, FLAT)],
+    HeartbeatRequest: &[(1, FLAT)],
+    NotifyClientTerminationRequest: &[(1, FLAT)],
+    QueryAssignmentRequest: &[(1, FLAT), (2, FLAT), (3, ENDPOINTS)],
+    QueryRouteRequest: &[(1, FLAT), (2, ENDPOINTS)],
+    RecallMessageRequest: &[(1, FLAT)],
+    ReceiveMessageRequest: &[(1, FLAT), (2, MESSAGE_QUEUE), (3, FLAT), (5, FLAT), (7, FLAT)],
     SendMessageRequest: &[(1, list_of::<Message>(MESSAGE))],
-    SyncLiteSubscriptionRequest: &[(4, STRINGS)],
-    TelemetryCommand: &[(2, SETTINGS), (5, RECOVER_TRANSACTION)],
+    SyncLiteSubscriptionRequest: &[(2, FLAT), (3, FLAT), (4, STRINGS), (6, FLAT)],
+    TelemetryCommand: &[
+        (1, FLAT), (2, SETTINGS), (3, FLAT), (4, FLAT), (5, RECOVER_TRANSACTION), (9, FLAT),
+    ],
 }
 
 /// Why a request cannot be decoded.
@@ -139,7 +170,7 @@ pub(crate) fn decoded_bytes<M: GrpcRequest>(encoded: &[u8]) -> Result<usize, Dec
 /// [`MAX_DECODED_BYTES`].
 ///
 /// `layout` lists the fields that need special accounting, by field number. Any other field costs
-/// its encoded length.
+/// its encoded length. Each field also costs [`FIELD_BYTES`].
 fn estimate(mut encoded: &[u8], layout: Layout) -> Result<usize, prost::DecodeError> {
     let mut total_bytes = 0;
     // The entries of a list usually follow one another. If they do not, each run of entries is
@@ -148,9 +179,15 @@ fn estimate(mut encoded: &[u8], layout: Layout) -> Result<usize, prost::DecodeEr
 
     while !encoded.is_empty() && total_bytes <= MAX_DECODED_BYTES {
         let (number, wire_type) = decode_key(&mut encoded)?;
+        if wire_type == WireType::StartGroup {
+            // A group can hold any number of fields, and has no length by which to skip it. Only
+            // proto2 has groups, so no client sends one.
+            return Ok(MAX_DECODED_BYTES + 1);
+        }
         let value = take_value(&mut encoded, number, wire_type)?;
         let field = layout.iter().find(|(listed, _)| *listed == number);
 
+        total_bytes += FIELD_BYTES;
         total_bytes += match field.map(|(_, field)| *field) {
             None => value.len(),
             // The decoded field shares the request's buffer.
@@ -169,10 +206,9 @@ fn estimate(mut encoded: &[u8], layout: Layout) -> Result<usize, prost::DecodeEr
             }) => {
                 let is_first = number != previous_number;
                 let slots = if is_first { min_slots } else { SLOTS_PER_ENTRY };
-                let content_bytes = if entry.is_empty() {
-                    value.len()
-                } else {
-                    estimate(value, entry)?
+                let content_bytes = match entry {
+                    Some(entry_layout) => estimate(value, entry_layout)?,
+                    None => value.len(),
                 };
                 slots * slot_bytes + content_bytes
             }
@@ -245,10 +281,32 @@ mod tests {
 
             if is_message {
                 path.push(number);
+                check_unknown_fields::<M>(path);
                 check_fields::<M>(path);
                 path.pop();
             }
         }
+    }
+
+    /// Checks that the fields in the nested message at `path` are charged although they need no
+    /// memory. That finds a nested message that a layout lacks.
+    fn check_unknown_fields<M: GrpcRequest>(path: &[u32]) {
+        const COUNT: usize = 1_000;
+
+        let encoded = nest(path, field(MAX_FIELD_NUMBER, &[]).repeat(COUNT));
+        assert!(
+            estimate(&encoded, M::LAYOUT).unwrap() >= COUNT * FIELD_BYTES,
+            "the message at {path:?} of {}",
+            std::any::type_name::<M>()
+        );
+    }
+
+    #[test]
+    fn a_group_is_refused() {
+        let mut encoded = Vec::new();
+        encode_key(MAX_FIELD_NUMBER, WireType::StartGroup, &mut encoded);
+        encode_key(MAX_FIELD_NUMBER, WireType::EndGroup, &mut encoded);
+        assert!(decoded_bytes::<HeartbeatRequest>(&encoded).is_err());
     }
 
     fn check_estimate<M: GrpcRequest>(encoded: &Bytes, path: &[u32], number: u32) {

@@ -15,6 +15,7 @@ use http::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
 use http_body::{Body, Frame};
 use memory::{DecodeReservation, MemoryReservation, SMALL_BYTES, STALL_TIMEOUT, SlowPeerDetector};
 use prost::Message;
+use runtime::event_loop::{EventLoop, TimeShare, TimeShareCell};
 
 use crate::budget::{AccountedBody, ConnectionBudget, REVIEW_INTERVAL};
 use crate::layout::{self, DecodeError, GrpcRequest, MAX_DECODED_BYTES};
@@ -117,6 +118,8 @@ pub struct GrpcRequestStream {
     /// The connection's charge for this call. It covers the call itself, its headers, and any
     /// received bytes that `memory` does not cover.
     charge: CallCharge,
+    /// The cell of the task that reads this stream, unless that is the connection's task.
+    reader_share: Option<TimeShareCell>,
 }
 
 impl GrpcRequestStream {
@@ -136,6 +139,25 @@ impl GrpcRequestStream {
             budget,
             memory: None,
             decoded_memory: DecodeReservation::default(),
+            reader_share: None,
+        }
+    }
+
+    /// Passes this stream to `read`, and runs the resulting future as a task of `share`. Use only
+    /// this method to move the stream out of its connection's task, because the stream must know
+    /// for which task it requests long turns.
+    pub fn spawn_reader<F: Future<Output = ()> + Send + 'static>(
+        mut self,
+        event_loop: &EventLoop,
+        share: TimeShare,
+        read: impl FnOnce(Self) -> F,
+    ) {
+        if share == TimeShare::UNLIMITED {
+            runtime::task::spawn(read(self));
+        } else {
+            let cell = TimeShareCell::new(share);
+            self.reader_share = Some(cell.clone());
+            runtime::task::spawn(event_loop.run(cell, read(self)));
         }
     }
 
@@ -199,7 +221,10 @@ impl GrpcRequestStream {
 
     async fn reserve_decoded(&mut self, bytes: usize) -> Option<DecodeReservation> {
         let budget = Arc::clone(&self.budget);
-        self.read_ahead_during(budget.reserve_decoded(bytes)).await
+        let reader_share = self.reader_share.clone();
+        let task_share = reader_share.as_ref().unwrap_or(&budget.time_share);
+        self.read_ahead_during(budget.reserve_decoded(bytes, task_share))
+            .await
     }
 
     /// Returns the next message without decoding it, or `None` at the end of the request.
@@ -625,6 +650,40 @@ mod tests {
         drop(others);
         let expected: Bytes = (0..MESSAGE_BYTES as u8).collect();
         assert_eq!(runtime.block_on(message), Ok(Some(expected)));
+    }
+
+    #[tokio::test]
+    async fn a_reader_with_its_own_task_gets_a_long_turn_for_an_expensive_message() {
+        use crate::message::{Publishing, Resource, Settings};
+
+        let command = TelemetryCommand {
+            settings: Some(Settings {
+                publishing: Some(Publishing {
+                    topics: vec![Resource::default(); 20_000],
+                    ..Publishing::default()
+                }),
+                ..Settings::default()
+            }),
+            ..TelemetryCommand::default()
+        };
+        let mut encoded = BytesMut::new();
+        put_message(&command, &mut encoded);
+
+        let mut connection = TestConnection::open().await;
+        let mut call = connection.start_call().await;
+        call.sender.send_data(encoded.freeze(), false).unwrap();
+
+        let budget = ConnectionBudget::new(MemoryBudget::new(64 << 20), usize::MAX);
+        let request = GrpcRequestStream::new(call.body, Arc::new(budget), usize::MAX, 0);
+        let (sender, has_long_turn) = tokio::sync::oneshot::channel();
+        let read = |mut request: GrpcRequestStream| async move {
+            request.next::<TelemetryCommand>().await.unwrap().unwrap();
+            sender.send(runtime::event_loop::is_long_turn()).unwrap();
+        };
+        request.spawn_reader(&EventLoop::default(), TimeShare::unique(), read);
+
+        let outcome = tokio::time::timeout(std::time::Duration::from_secs(30), has_long_turn);
+        assert_eq!(outcome.await, Ok(Ok(true)));
     }
 
     #[test]

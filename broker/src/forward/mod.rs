@@ -32,6 +32,7 @@ use protocol::{RemotingCommand, request_code, response_code};
 use remoting::server::RemotingRequestView;
 use remoting::{Connection, RemotingClient};
 use runtime::descriptors::ClientPermit;
+use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -83,6 +84,8 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(130);
 /// oneway requests wait. This amount fits into the master's socket buffer. If more were sent and
 /// the master read nothing for a long time, TCP would close the link.
 const MAX_UNREAD_ONEWAY_BYTES: usize = 32 << 10;
+/// How many UNREGISTER_CLIENT requests of one client may wait for the master's response.
+const MAX_PENDING_UNREGISTRATIONS: usize = 4;
 /// The time that clients need to learn of a new master. Stock clients refresh their routes every 30
 /// s, so after this time none of them has the former master's address.
 const ROUTE_REFRESH: Duration = Duration::from_secs(35);
@@ -184,6 +187,8 @@ pub(crate) struct ClientForwarder {
     /// The number of responses that a former master still owed this client when the last forwarding
     /// decision was made.
     old_master_pending_responses: usize,
+    /// The tasks that wait for the master's responses to [`Self::unregister`].
+    unregistrations: Vec<JoinHandle<Result<RemotingCommand, RequestError>>>,
 }
 
 impl ClientForwarder {
@@ -437,20 +442,32 @@ impl ClientForwarder {
         }
     }
 
-    /// Passes on UNREGISTER_CLIENT, if the link has registered the client at the master.
+    /// Whether [`Self::unregister`] may be called now. If not, the request must wait until the
+    /// master has answered earlier ones.
+    pub(crate) fn has_room_to_unregister(&mut self) -> bool {
+        self.unregistrations.retain(|task| !task.is_finished());
+        self.unregistrations.len() < MAX_PENDING_UNREGISTRATIONS
+    }
+
+    /// Passes on UNREGISTER_CLIENT, if the link has registered the client at the master. The request
+    /// is not charged to the memory budget, so it is passed on only if it is small, as every valid
+    /// one is.
     pub(crate) fn unregister(
-        &self,
+        &mut self,
         broker: &Arc<BrokerState>,
         principal: &Principal,
         request: &RemotingRequestView<'_>,
     ) {
-        if let Some(link) = &self.master_link {
+        if let Some(link) = &self.master_link
+            && request.frame_len <= memory::SMALL_BYTES
+        {
             // Send the request as one that expects a response, by clearing its flags. The response
             // is ignored, but waiting for it keeps the link open until the master has served the
             // request.
             let mut command = request.to_command();
             command.flag = 0;
-            runtime::task::spawn(link.send(broker, principal, command));
+            let task = runtime::task::spawn(link.send(broker, principal, command));
+            self.unregistrations.push(task);
         }
     }
 

@@ -43,6 +43,8 @@ const POLL_MARGIN: Duration = Duration::from_millis(500);
 const INVISIBLE_MS: RangeInclusive<i64> = 10_000..=MAX_INVISIBLE_MS;
 /// Limit on the acknowledgements that one call has in flight to the master.
 const MAX_FORWARDED_ACKS: usize = MAX_BATCH;
+/// The maximum number of messages that one call acknowledges.
+const MAX_ACK_ENTRIES: usize = 10_000;
 
 /// Returns how long a receive call waits for messages, if the client asks for `requested_ms` and
 /// abandons the call after `timeout`.
@@ -381,6 +383,7 @@ impl GrpcGateway {
         caller: &GrpcCaller,
         request: AckMessageRequest,
     ) -> Result<Vec<AckMessageResultEntry>, Status> {
+        super::check_list_len("entries", request.entries.len(), MAX_ACK_ENTRIES)?;
         let session = self.session(caller)?;
         let subject = self.authorize_consumer(
             caller,
@@ -684,8 +687,9 @@ impl GrpcGateway {
         let is_consumer_present = || true;
         let turn = wait_for_retry_quota(&self.broker, &caller.principal, is_consumer_present).await;
 
-        // Copy and acknowledge in one blocking task, which finishes even if the client stops
-        // waiting. The task holds `turn`, so that the next send-back waits until it has finished.
+        // Copy and acknowledge in one blocking task, so that a client that stops waiting cannot
+        // separate the two. The task holds `turn`, so that the next send-back waits until it has
+        // finished.
         let pool = &self.broker.pools.admin_requests;
         let user = caller.principal.user_name();
         let move_task = run_with_permit(pool, &self.broker, user, turn, move |broker| {

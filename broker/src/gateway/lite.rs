@@ -13,10 +13,14 @@ use protocol::lite::{
 use protocol::{RemotingCommand, request_code};
 
 use super::session::GrpcSession;
-use super::{GrpcCaller, GrpcGateway, messages};
+use super::{GrpcCaller, GrpcGateway, check_list_len, messages};
 use crate::blocking::run_blocking;
 use crate::forward::ForwardPolicy;
 use crate::pop::lite_subscription::change_subscriptions;
+
+/// The maximum number of lite topics in one request. By default, a broker does not accept more
+/// subscriptions than this from all its clients together.
+const MAX_LITE_TOPICS: usize = 100_000;
 
 fn action_of(action: i32) -> Result<LiteSubscriptionAction, Status> {
     Ok(match action {
@@ -70,6 +74,7 @@ impl GrpcGateway {
         caller: &GrpcCaller,
         request: SyncLiteSubscriptionRequest,
     ) -> Result<SyncLiteSubscriptionResponse, Status> {
+        check_list_len("lite topics", request.lite_topic_set.len(), MAX_LITE_TOPICS)?;
         let session = self.session(caller)?;
         let acl_request_code = request_code::LITE_SUBSCRIPTION_CTL;
         let authorized =

@@ -48,11 +48,11 @@ use tokio_util::sync::CancellationToken;
 
 use self::consumer::MAX_POLL;
 use self::route::EndpointResolver;
-use self::session::{ConsumerGroupAclRequest, GroupMembership, GrpcSession, TICK};
+use self::session::{ConsumerGroupAclRequest, GroupMembership, GrpcSession, MAX_TOPICS, TICK};
 use self::trace::{ClientTracer, MessageTracer};
 use crate::append::group_commit::GroupCommit;
 use crate::authorization::{Authorizer, ClaimedCallerIdentity, ClientProtocol, Principal};
-use crate::blocking::run_on;
+use crate::blocking::run_uncancellable;
 use crate::connection_shares::ConnectionShares;
 use crate::context::BrokerContext;
 use crate::forward::{GroupLinkPool, SharedGroupLinks};
@@ -277,6 +277,16 @@ fn combined_status<'a>(mut statuses: impl Iterator<Item = &'a Option<Status>>) -
     }
 }
 
+/// Refuses a list of `what` that has more than `limit` entries. Call this before any work is done
+/// for each entry.
+fn check_list_len(what: &str, len: usize, limit: usize) -> Result<(), Status> {
+    if len > limit {
+        let text = format!("the request has more than {limit} {what}");
+        return Err(Status::new(code::BAD_REQUEST, text));
+    }
+    Ok(())
+}
+
 fn topic_of(resource: Option<Resource>) -> Result<String, Status> {
     let name = resource.unwrap_or_default().name;
     match broker_core::metadata::topic::validate_name(&name) {
@@ -467,6 +477,13 @@ impl GrpcGateway {
         caller: &GrpcCaller,
         mut reported: Settings,
     ) -> Result<Settings, Status> {
+        if let Some(publishing) = &reported.publishing {
+            check_list_len("topics", publishing.topics.len(), MAX_TOPICS)?;
+        }
+        if let Some(subscription) = &reported.subscription {
+            check_list_len("topics", subscription.subscriptions.len(), MAX_TOPICS)?;
+        }
+
         let namespace = self.qualify_with_namespace(caller, &mut reported)?;
         if let Some(namespace) = &namespace {
             session.set_namespace(namespace);
@@ -798,7 +815,8 @@ impl grpc::MessagingService for GrpcGateway {
             // If the pool is busy, the next tick shortens the leases, and the lite subscriptions
             // expire later.
             let pool = &self.broker.pools.table_scans;
-            let _ = run_on(pool, &self.broker, caller.principal.user_name(), release).await;
+            let user = caller.principal.user_name();
+            let _ = run_uncancellable(pool, &self.broker, user, release).await;
         }
         answer(Ok(NotifyClientTerminationResponse::default()))
     }
@@ -939,7 +957,7 @@ impl grpc::MessagingService for GrpcGateway {
     async fn telemetry(
         self: Arc<Self>,
         caller: GrpcCaller,
-        mut reports: GrpcRequestStream,
+        reports: GrpcRequestStream,
     ) -> Result<grpc::TelemetryCommandStream, GrpcError> {
         let refuse = |status: Status| GrpcError::invalid_argument(status.message);
 
@@ -965,7 +983,7 @@ impl grpc::MessagingService for GrpcGateway {
         // refused.
         let event_loop = self.broker.event_loop.clone();
         let time_share = caller.principal.memory(&self.broker).time_share;
-        event_loop.spawn_in_share(time_share, async move {
+        reports.spawn_reader(&event_loop, time_share, |mut reports| async move {
             while let Ok(Some(mut report)) = reports.next::<TelemetryCommand>().await {
                 // The client also sends its responses to the broker's commands on this stream.
                 // Ignore them: only settings matter.

@@ -34,7 +34,7 @@ use super::{GrpcCaller, GrpcGateway, owner, system_topic, topic_not_found, topic
 use crate::append::group_commit::DurabilityRequirement;
 use crate::append::half_message::TransactionDecision;
 use crate::authorization::Principal;
-use crate::blocking::run_blocking;
+use crate::blocking::run_uncancellable;
 use crate::cold_queues;
 use crate::forward::{ForwardPolicy, MasterLink, is_serving_master};
 use crate::request_error::{RequestError, busy};
@@ -522,6 +522,7 @@ impl GrpcGateway {
             config: &broker.node.config(),
             topics: &broker.metadata.topics.table(),
         };
+        appender.pace_long_turn();
 
         for message in messages {
             let index = batch.entries.len();
@@ -665,7 +666,8 @@ impl GrpcGateway {
         let durability = match durability_if_in_memory {
             Some(durability) => durability,
             None => {
-                run_blocking(broker, &caller.principal, move |broker| {
+                let pool = &broker.pools.admin_requests;
+                run_uncancellable(pool, broker, caller.principal.user_name(), move |broker| {
                     end_from_disk(broker, &end_request)
                 })
                 .await?

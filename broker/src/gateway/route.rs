@@ -17,6 +17,9 @@ use super::messages;
 
 use super::retry_policy::is_node;
 
+/// The longest host name that DNS allows. A route repeats its host for each queue.
+const MAX_HOST_BYTES: usize = 255;
+
 /// The settings that determine at which gRPC addresses clients reach the brokers.
 #[derive(Debug)]
 pub(super) struct EndpointResolver {
@@ -119,7 +122,10 @@ pub(super) async fn queues(
     // broker.
     let echoed_endpoints = requested_endpoints.filter(|requested_endpoints| {
         config.use_endpoint_port_from_request
-            && requested_endpoints.addresses.len() == 1
+            && matches!(
+                requested_endpoints.addresses.as_slice(),
+                [address] if address.host.len() <= MAX_HOST_BYTES
+            )
             && route.broker_datas.len() == 1
     });
 

@@ -72,7 +72,7 @@ const MAX_IDLE_TICKS: u32 = 24;
 /// live client reconnects within this time.
 const MAX_DISCONNECTED_TICKS: u32 = 2;
 /// The maximum number of topics for which one client can be registered.
-const MAX_TOPICS: usize = 10_000;
+pub(super) const MAX_TOPICS: usize = 10_000;
 /// The maximum number of tags that are recorded for a subscription. An expression with more tags
 /// exceeds the length limit for filters, so it cannot be used to receive messages anyway.
 const MAX_TAGS: usize = broker_core::filter::MAX_TAG_EXPRESSION_BYTES / "a||".len() + 1;
@@ -145,6 +145,13 @@ struct PubSubSettings {
 }
 
 impl PubSubSettings {
+    /// Frees the topics of a closed session. They no longer count as registrations, but a job that
+    /// waits for a thread may keep the session for a long time.
+    fn forget_topics(&mut self) {
+        self.filters_by_topic.clear();
+        self.publishing_topics.clear();
+    }
+
     fn filters(&self) -> impl Iterator<Item = (&str, (&str, &str))> {
         let entries = self.filters_by_topic.iter();
         entries.map(|(topic, (kind, text))| (topic.as_str(), (kind.as_str(), text.as_str())))
@@ -386,8 +393,9 @@ impl GrpcClientSession for GrpcSession {
     }
 
     fn close(&self) {
-        let settings = self.pub_sub_settings.lock();
+        let mut settings = self.pub_sub_settings.lock();
         let was_open = self.is_open.swap(false, Ordering::AcqRel);
+        settings.forget_topics();
         drop(settings);
         if was_open {
             client_manage::connection_closed(&self.broker, self.id);
@@ -720,8 +728,11 @@ impl GrpcSession {
         }
         let result = register();
 
-        let settings = self.pub_sub_settings.lock();
+        let mut settings = self.pub_sub_settings.lock();
         let has_closed = !self.is_open();
+        if has_closed {
+            settings.forget_topics();
+        }
         drop(settings);
         if has_closed {
             client_manage::remove_client(&self.broker, self.id);

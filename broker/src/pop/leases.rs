@@ -5,6 +5,7 @@
 //! requests, and stores them in one log record before it responds.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -534,20 +535,23 @@ pub(crate) fn reset(broker: &BrokerState, group: &str, topic: &str, queue_id: i3
     broker.wake_consumers(topic, group);
 }
 
-/// Ends all leases of a group whose offsets are being deleted. Otherwise the remaining leases would
+/// Ends all leases of groups whose offsets are being deleted. Otherwise the remaining leases would
 /// cause the old offsets to be committed again.
-pub(crate) fn clear_group(broker: &BrokerState, deleted_group: &str) -> Result<(), PutError> {
+pub(crate) fn clear_groups(broker: &BrokerState, groups: &[String]) -> Result<(), PutError> {
+    let deleted_groups: BTreeSet<&str> = groups.iter().map(String::as_str).collect();
     broker
         .pop_leases
-        .remove_queues(|group, _, _| group == deleted_group);
+        .remove_queues(|group, _, _| deleted_groups.contains(group));
 
     let mut encoder = PopLeaseRecordEncoder::default();
-    // Log the deletion even if the in-memory lease table had no queue of this group. The table
+    // Log the deletion even if the in-memory lease table had no queue of a group. The table
     // omits idle queues, but their old lease records may still be in the log, where a new master
     // would read them. The deletion is unnecessary only if the lease topic has never had a record.
     let queue = broker.store.find_queue(LEASE_TOPIC, 0);
     if queue.is_some_and(|queue| queue.end_offset() > 0) {
-        encoder.push_group_cleared(deleted_group);
+        for group in deleted_groups {
+            encoder.push_group_cleared(group);
+        }
     }
     append_changes(broker, &mut encoder)?;
     broker.store.drive();

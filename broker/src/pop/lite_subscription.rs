@@ -323,6 +323,6 @@ fn notify_unsubscribe(broker: &BrokerState, group: &str, eviction: LiteEvictionN
             client_id: eviction.client_id.to_string(),
         };
         let code = request_code::NOTIFY_UNSUBSCRIBE_LITE;
-        connection.oneway(RemotingCommand::request(code).with_header(&header));
+        connection.notify(RemotingCommand::request(code).with_header(&header));
     }
 }

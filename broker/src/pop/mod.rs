@@ -223,7 +223,7 @@ pub(crate) async fn pop(
     // `search_deadline` limits that search, including the waits for quotas and memory.
     let search_deadline = wait_deadline.max(Instant::now() + MIN_SEARCH_TIME);
 
-    quotas::wait_for_pop(broker, request.quotas(), search_deadline).await?;
+    quotas::wait_for_pop(broker, request, search_deadline).await?;
 
     // Register as a waiter before the first attempt, so that a message that arrives during the
     // attempt wakes this pop.
@@ -345,13 +345,6 @@ fn register_waiter<'a>(
     broker: &'a BrokerState,
     request: &ValidatedPopRequest,
 ) -> Option<SuspendedPopGuard<'a>> {
-    // The broker limits the waiting pops of each ordinary user. Only an ordinary user has
-    // `user_memory`, so a pop without it is exempt from that limit.
-    let user_cap = match request.user_memory {
-        Some(_) => broker.user_caps.waiting_pops,
-        None => usize::MAX,
-    };
-
     let criteria = SuspendedPopCriteria {
         group: request.group.clone(),
         topic: match &request.lite_client {
@@ -366,6 +359,7 @@ fn register_waiter<'a>(
         connection_id: request.connection_id,
         user: request.user.clone(),
     };
+    let user_cap = quotas::waiting_pop_cap(broker, request);
     broker.suspended_polls.register_pop(criteria, user_cap)
 }
 

@@ -25,6 +25,7 @@ use remoting::signature::{ACCESS_KEY, RequestSignatureFields, SigningKey};
 use super::attributes;
 use super::consumption::TOPIC_LIST_SEPARATOR;
 use super::handler::RequestError;
+use super::topics::check_deletion_count;
 use crate::authorization::{
     AclResources, Authorizer, ClaimedCallerIdentity, ClientProtocol, PRINCIPAL_ADDRESS,
     PRINCIPAL_USER, Principal, audit, is_shared_topic, names_of, resource,
@@ -572,6 +573,14 @@ pub(super) fn check(
 
     let group_exists = |name: &str| broker.metadata.groups.find(name).is_some();
     let required = needs.required_permissions(authorizer, &group_exists, request);
+
+    // Refuse a list that is too long before its names are authorized one by one.
+    if matches!(
+        request.code,
+        code::DELETE_TOPIC_IN_BROKER_LIST | code::DELETE_SUBSCRIPTION_GROUP_LIST
+    ) {
+        check_deletion_count(required.resources.len())?;
+    }
 
     // Requests about users and their permissions name a user instead of a resource.
     let target_user = request.ext("username").or(request.ext("subject"));

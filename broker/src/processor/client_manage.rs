@@ -67,7 +67,7 @@ pub(crate) fn heartbeat(
     ok()
 }
 
-fn check_name_length(kind: &str, name: &str) -> Result<(), RequestError> {
+pub(super) fn check_name_length(kind: &str, name: &str) -> Result<(), RequestError> {
     let len = name.len();
     if len > MAX_NAME_BYTES {
         return Err(RequestError::system_error(format!(
@@ -375,22 +375,13 @@ pub(crate) fn expire_clients(broker: &Arc<BrokerState>) {
 
 /// Notifies the members of consumer groups whose membership has changed, unless a group's settings
 /// turn that off.
-fn notify_groups(broker: &Arc<BrokerState>, groups: Vec<String>) {
-    let is_few = groups.len() <= MAX_INLINE_NOTIFICATIONS;
-    let state = Arc::clone(broker);
-    let notify = move || {
-        for group in groups {
-            if should_notify_members(&state, &group) {
-                notify_members(&state, &group);
-            }
-        }
-    };
-
-    if is_few {
-        notify();
-    } else {
-        // If the pool is busy, the members notice the change at their next periodic rebalance.
-        let _ = broker.pools.table_scans.run(notify);
+fn notify_groups(broker: &Arc<BrokerState>, mut groups: Vec<String>) {
+    groups.retain(|group| should_notify_members(broker, group));
+    if groups.len() > MAX_INLINE_NOTIFICATIONS {
+        return notify_on_other_thread(broker, groups);
+    }
+    for group in groups {
+        notify_members(broker, &group);
     }
 }
 
@@ -407,42 +398,47 @@ fn should_notify_members(broker: &BrokerState, group: &str) -> bool {
 /// that has just joined. As in 5.x, the members of a broadcasting group are not notified, because
 /// they do not divide the queues among themselves.
 ///
-/// A large group is notified from another thread. While that notification is still queued, further
-/// calls for the group do nothing.
+/// A large group is notified from another thread.
 pub(crate) fn notify_members(broker: &Arc<BrokerState>, group: &str) {
-    if !broker.node.config().notify_consumer_ids_changed_enable {
-        return;
-    }
-    let Some(members) = broker
-        .clients
-        .consumers
-        .group(group)
-        .filter(|members| !members.is_broadcasting())
-    else {
+    let Some(members) = members_to_notify(broker, group) else {
         return;
     };
-
     if members.member_count() <= MAX_INLINE_NOTIFICATIONS {
-        return send_notifications(broker, group, &members);
+        send_notifications(broker, group, &members);
+    } else {
+        notify_on_other_thread(broker, vec![group.to_owned()]);
     }
+}
 
-    // Do nothing if a notification for this group is already queued.
-    if !members.begin_notification() {
+fn members_to_notify(broker: &BrokerState, group: &str) -> Option<Arc<ConsumerGroup>> {
+    if !broker.node.config().notify_consumer_ids_changed_enable {
+        return None;
+    }
+    let members = broker.clients.consumers.group(group)?;
+    (!members.is_broadcasting()).then_some(members)
+}
+
+/// Notifies the members of `groups` from another thread. All groups that wait for this share one
+/// job, so the waiting work does not grow with the number of changes.
+fn notify_on_other_thread(broker: &Arc<BrokerState>, groups: Vec<String>) {
+    let is_first = broker.clients.groups_to_notify.add(groups);
+    if !is_first {
         return;
     }
 
     let state = Arc::clone(broker);
-    let group_name = group.to_owned();
-    let queued_members = Arc::clone(&members);
     let is_accepted = broker.pools.table_scans.run(move || {
-        queued_members.end_notification();
-        send_notifications(&state, &group_name, &queued_members);
+        for group in state.clients.groups_to_notify.take() {
+            if let Some(members) = members_to_notify(&state, &group) {
+                send_notifications(&state, &group, &members);
+            }
+        }
     });
 
     // If the pool is busy, no notification is sent. The members then notice the change at their
     // next periodic rebalance.
     if !is_accepted {
-        members.end_notification();
+        broker.clients.groups_to_notify.take();
     }
 }
 
@@ -451,7 +447,7 @@ fn send_notifications(broker: &BrokerState, group: &str, members: &ConsumerGroup
         .with_ext("consumerGroup", group);
     for member in members.members() {
         if let Some(connection) = broker.clients.connections.get(member.connection_id) {
-            connection.oneway(notice.clone());
+            connection.notify(notice.clone());
         }
     }
 }

@@ -18,6 +18,7 @@ use protocol::{RemotingCommand, response_code};
 use super::handler::{
     ExtFieldGetters, RequestError, RequestHandlerResult, invalid, ok, ok_json, ok_keyed,
 };
+use super::queue_rows::reserve_queue_rows;
 use crate::authorization::{Principal, inspect_resource};
 use crate::backlog::BacklogScanner;
 use crate::group_topics::{ConsumerGroupTopics, groups_of_topic};
@@ -53,6 +54,14 @@ pub(crate) fn get_consume_stats(
         (topic, _) => BTreeSet::from([topic.to_owned()]),
     };
 
+    let read_topics: Vec<_> = topics
+        .iter()
+        .filter(|name| group_topics.reads(name))
+        .filter_map(|name| broker.metadata.topics.get(name))
+        .collect();
+    let queue_counts = read_topics.iter().map(|topic| topic.config.read_queue_nums);
+    let _memory = reserve_queue_rows(broker, principal, queue_counts)?;
+
     // A group that consumes lite topics is bound to the parent topic of these lite topics. If the
     // request covers that parent topic, report the group's lag in the lite topics.
     let mut stats = ConsumeStats::default();
@@ -63,10 +72,7 @@ pub(crate) fn get_consume_stats(
     }
 
     let scanner = BacklogScanner::new(broker);
-    for name in topics.iter().filter(|name| group_topics.reads(name)) {
-        let Some(topic) = broker.metadata.topics.get(name) else {
-            continue;
-        };
+    for topic in read_topics {
         add_consume_stats(broker, &scanner, group, &topic, &mut stats)?;
     }
     ok_keyed(request, &stats)
@@ -102,25 +108,33 @@ fn add_lite_lag(
 /// With the flag `isOrder`, only ordered topics are included. May block.
 pub(crate) fn get_broker_consume_stats(
     broker: &Arc<BrokerState>,
+    principal: &Principal,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let only_ordered_topics = request.flag("isOrder");
+    let mut topics_by_group = Vec::new();
+    for group in broker.metadata.groups.names() {
+        let topics: Vec<_> = ConsumerGroupTopics::of(broker, &group)
+            .topics_in_statistics()
+            .iter()
+            .filter_map(|name| broker.metadata.topics.get(name))
+            .filter(|topic| topic.config.order || !only_ordered_topics)
+            .collect();
+        topics_by_group.push((group, topics));
+    }
+
+    let all_topics = topics_by_group.iter().flat_map(|(_, topics)| topics);
+    let queue_counts = all_topics.map(|topic| topic.config.read_queue_nums);
+    let _memory = reserve_queue_rows(broker, principal, queue_counts)?;
     let mut list = ConsumeStatsList {
         broker_addr: Some(broker.node.address()),
         ..ConsumeStatsList::default()
     };
 
     let scanner = BacklogScanner::new(broker);
-    for group in broker.metadata.groups.names() {
+    for (group, topics) in topics_by_group {
         let mut group_stats = Vec::new();
-        for topic_name in ConsumerGroupTopics::of(broker, &group).topics_in_statistics() {
-            let Some(topic) = broker.metadata.topics.get(&topic_name) else {
-                continue;
-            };
-            if only_ordered_topics && !topic.config.order {
-                continue;
-            }
-
+        for topic in topics {
             let mut stats = ConsumeStats::default();
             add_consume_stats(broker, &scanner, &group, &topic, &mut stats)?;
             for offsets in stats.offset_table.values() {
@@ -320,6 +334,7 @@ fn subscription(broker: &BrokerState, group: &str, topic: &str) -> Option<Subscr
 /// Reads timestamps of messages, so it may block.
 pub(crate) fn query_consume_time_span(
     broker: &Arc<BrokerState>,
+    principal: &Principal,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let topic_name = request.text("topic")?;
@@ -330,6 +345,7 @@ pub(crate) fn query_consume_time_span(
         .get(topic_name)
         .ok_or_else(|| RequestError::topic_absent(topic_name))?;
     broker.store.load_queues([topic_name])?;
+    let _memory = reserve_queue_rows(broker, principal, [topic.config.read_queue_nums])?;
 
     let scanner = BacklogScanner::new(broker);
     let filter = scanner.filter(group, topic_name);

@@ -45,7 +45,13 @@ impl ForwardedRequestOrigin for Arc<Connection> {
     fn request_handler(&self) -> MasterRequestHandler {
         let client = Arc::clone(self);
         Box::new(move |master, request| {
-            if client.is_congested() {
+            let is_notice = matches!(
+                request.code,
+                code::NOTIFY_CONSUMER_IDS_CHANGED | code::NOTIFY_UNSUBSCRIBE_LITE
+            );
+            if is_notice {
+                client.notify(request);
+            } else if client.is_congested() {
                 // The client's connection is congested, so reject the master's request. That is
                 // safe for a transaction check, because the master repeats the check later.
                 master.send(&RemotingCommand::from(busy()).reply_to(&request));

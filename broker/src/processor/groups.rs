@@ -21,7 +21,7 @@ use super::handler::{
     ok_json, page,
 };
 use super::settings_size::check_settings_size;
-use super::topics::{check_deletion_count, confirm_deletion, delete_topics};
+use super::topics::{DELETIONS_PER_BATCH, check_deletion_count, confirm_deletion, delete_topics};
 use super::users::check_quota_change;
 use crate::authorization::{
     AccessControlledRequest, AclResources, Authorizer, Principal, group_resource,
@@ -271,7 +271,8 @@ pub(crate) fn delete_subscription_group(
     }
 
     leases::block_until_loaded(broker)?;
-    confirm_deletion(broker, || delete_group(broker, name, deletes_offsets))?;
+    let names = [name.to_owned()];
+    confirm_deletion(broker, || delete_groups(broker, &names, deletes_offsets))?;
     ok()
 }
 
@@ -297,8 +298,8 @@ pub(crate) fn delete_subscription_group_list(
     }
 
     leases::block_until_loaded(broker)?;
-    for name in names {
-        confirm_deletion(broker, || delete_group(broker, name, list.clean_offset))?;
+    for batch in names.chunks(DELETIONS_PER_BATCH) {
+        confirm_deletion(broker, || delete_groups(broker, batch, list.clean_offset))?;
     }
     ok()
 }
@@ -312,18 +313,24 @@ fn retry_topics_of(broker: &BrokerState, group: &str) -> Vec<String> {
         .collect()
 }
 
-fn delete_group(
+fn delete_groups(
     broker: &BrokerState,
-    name: &str,
+    names: &[String],
     deletes_offsets: bool,
 ) -> Result<(), RequestError> {
     if deletes_offsets {
-        leases::clear_group(broker, name).map_err(|error| leases::refusal(&error))?;
-        // Delete the group's pop retry topics too. If these topics outlived the group's offsets, a
-        // new group with the same name would consume all the old retry messages again.
-        delete_topics(broker, retry_topics_of(broker, name).into_iter())?;
+        leases::clear_groups(broker, names).map_err(|error| leases::refusal(&error))?;
     }
-    broker
-        .delete_group(name, deletes_offsets)
-        .map_err(RequestError::unchanged)
+
+    for name in names {
+        if deletes_offsets {
+            // Delete the group's pop retry topics too. If these topics outlived the group's offsets,
+            // a new group with the same name would consume all the old retry messages again.
+            delete_topics(broker, retry_topics_of(broker, name).into_iter())?;
+        }
+        broker
+            .delete_group(name, deletes_offsets)
+            .map_err(RequestError::unchanged)?;
+    }
+    Ok(())
 }

@@ -23,6 +23,7 @@ mod namespace;
 mod pop;
 mod query_message;
 mod queue_load;
+mod queue_rows;
 mod recall;
 mod relay;
 mod reply;
@@ -395,6 +396,12 @@ impl RequestDispatcher {
                 access::audit_delay(broker, user, routes::needs(request.header.code))
         {
             return connection.defer_request(delay);
+        }
+
+        if request.header.code == code::UNREGISTER_CLIENT
+            && !local.forwarder.has_room_to_unregister()
+        {
+            return connection.defer_request(BACKPRESSURE_PAUSE);
         }
 
         let command = match self.decode(principal, request) {

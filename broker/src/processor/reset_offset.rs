@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use broker_core::BrokerState;
 use broker_core::metadata::topic::Topic;
+use memory::SMALL_BYTES;
 use protocol::body::{
     MessageQueue, MessageQueueForC, MessageQueueMap, ResetOffsetBody, ResetOffsetBodyForC,
 };
@@ -20,9 +21,11 @@ use protocol::{CustomHeaderError, LanguageCode, RemotingCommand, request_code, r
 use store::{BoundaryType, ReadError};
 
 use super::handler::{ExtFieldGetters, RequestError, RequestHandlerResult};
+use super::queue_rows::reserve_queue_rows;
 use crate::authorization::Principal;
 use crate::pop::leases;
 use crate::pull;
+use crate::request_error::busy;
 
 /// First client version that supports a reset (V3_0_7_SNAPSHOT).
 pub(super) const VERSION_WITH_RESET: i32 = 28;
@@ -50,6 +53,7 @@ pub(crate) fn reset_offset(
         ));
     };
 
+    let _memory = reserve_queue_rows(broker, principal, [topic.config.read_queue_nums])?;
     let new_offsets = if broker.node.config().use_server_side_reset_offset {
         reset_on_server(broker, principal, request, &topic, group, timestamp)?
     } else {
@@ -257,13 +261,19 @@ fn reset_through_clients(
         .with_ext("timestamp", timestamp.to_string())
         .with_ext("isForce", is_forced.to_string());
     for member in members {
-        if let Some(connection) = broker.clients.connections.get(member.connection_id) {
-            connection.oneway(
-                reset_request
-                    .clone()
-                    .with_body(body_for(member.language, &new_offsets)),
-            );
+        let Some(connection) = broker.clients.connections.get(member.connection_id) else {
+            continue;
+        };
+        let body = body_for(member.language, &new_offsets);
+
+        // A reset must not be dropped silently. If it fails here, it can be repeated. The
+        // reservation only tests for room, because the connection charges its output itself. Up to
+        // `SMALL_BYTES` of unsent output need no room.
+        if body.len() + connection.unsent_bytes() > SMALL_BYTES {
+            let responses = &connection.memory().responses;
+            drop(responses.try_reserve(body.len()).ok_or_else(busy)?);
         }
+        connection.oneway(reset_request.clone().with_body(body));
     }
     Ok(new_offsets)
 }

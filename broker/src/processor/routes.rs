@@ -362,8 +362,11 @@ const ROUTES: &[RequestDispatchEntry] = &[
         topics::get_system_topic_list,
     )
     .needs(RequiredPermission::cluster(A::GET).skip_for_plain_acl()),
-    RequestDispatchEntry::blocking(code::GET_TOPIC_STATS_INFO, topics::get_topic_stats_info)
-        .needs(RequiredPermission::topic(A::GET)),
+    RequestDispatchEntry::blocking_with_principal(
+        code::GET_TOPIC_STATS_INFO,
+        topics::get_topic_stats_info,
+    )
+    .needs(RequiredPermission::topic(A::GET)),
     RequestDispatchEntry::blocking(code::CLEAN_UNUSED_TOPIC, maintenance::clean_unused_topic)
         .needs(RequiredPermission::cluster(A::UPDATE)),
     RequestDispatchEntry::inline_with_connection(
@@ -433,7 +436,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
         consumption::get_consume_stats,
     )
     .needs(RequiredPermission::both(A::GET).names_optional()),
-    RequestDispatchEntry::blocking(
+    RequestDispatchEntry::blocking_with_principal(
         code::GET_BROKER_CONSUME_STATS,
         consumption::get_broker_consume_stats,
     )
@@ -453,7 +456,7 @@ const ROUTES: &[RequestDispatchEntry] = &[
         consumption::query_subscription_by_consumer,
     )
     .needs(RequiredPermission::both(A::GET)),
-    RequestDispatchEntry::blocking(
+    RequestDispatchEntry::blocking_with_principal(
         code::QUERY_CONSUME_TIME_SPAN,
         consumption::query_consume_time_span,
     )

@@ -35,6 +35,8 @@ use crate::send::quotas::SendNotAppendedReason;
 /// The first client version (V3_4_9) for which the broker honors the request's `maxReconsumeTimes`
 /// field.
 const VERSION_MAX_RECONSUME_TIMES: i32 = 121;
+/// The estimated memory of a task that waits until a new topic is registered.
+const WAITING_TASK_BYTES: usize = 2 << 10;
 
 /// Checks the message or batch of one send request, and appends it to the log. [`finish`] sends the
 /// response later.
@@ -276,9 +278,14 @@ fn respond_when_registered(
     mut response: SendAck,
     topic: Arc<Topic>,
 ) {
+    // The request is in flight during the wait, which limits the number of a connection's tasks.
+    let waiting_bytes = response.request_bytes + WAITING_TASK_BYTES;
+    connection.begin_waiting(waiting_bytes);
+
+    let event_loop = &broker.event_loop;
     let broker = Arc::clone(broker);
     let connection = Arc::clone(connection);
-    runtime::task::spawn(async move {
+    event_loop.spawn_in_share(connection.memory().time_share, async move {
         // The response must also wait until the record of the new topic is durable. That record
         // ends at the log position `topic_end`. `None` means that the record could not be appended.
         // A crash may then lose the message, so warn the producer with `FLUSH_DISK_TIMEOUT`.
@@ -286,6 +293,7 @@ fn respond_when_registered(
             Some(topic_end) => response.end_phy_offset = response.end_phy_offset.max(topic_end),
             None => response.response_code = response_code::FLUSH_DISK_TIMEOUT,
         }
+        connection.end_waiting(waiting_bytes);
 
         // If the log is already as durable as `level` requires, `queue_unless_ready` hands the
         // response back, and this task sends it. Otherwise the response is queued and sent later.

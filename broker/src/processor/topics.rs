@@ -1,5 +1,6 @@
 //! Requests that create, change, delete and list topics (upstream `AdminBrokerProcessor`).
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use broker_core::BrokerState;
@@ -21,6 +22,7 @@ use super::handler::{
     ExtFieldGetters, RequestError, RequestHandlerResult, body, invalid, keep_last_per_name, ok,
     ok_json, ok_keyed, page,
 };
+use super::queue_rows::reserve_queue_rows;
 use super::settings_size::check_settings_size;
 use super::users::{check_quota_change, has_super_user_rights};
 use crate::authorization::Principal;
@@ -309,8 +311,12 @@ pub(crate) fn delete_topic_list(
     delete_named_topics(broker, principal, request, &list.topic_list)
 }
 
-/// Limits the topics or groups that one request deletes. Each deletion waits until it is durable,
-/// so a longer list would occupy a thread for minutes.
+/// How many names of a list are deleted before the broker waits until their deletion is durable.
+/// The state log is locked while the queues of one such batch are removed.
+pub(super) const DELETIONS_PER_BATCH: usize = 64;
+
+/// Limits the topics or groups that one request deletes, and thus the time for which the request
+/// occupies a thread.
 pub(super) fn check_deletion_count(count: usize) -> Result<(), RequestError> {
     if count > MAX_LIST_ENTRIES {
         return Err(invalid(format!(
@@ -355,11 +361,19 @@ fn delete_named_topics(
 
     // Pop leases that are still being loaded would survive the deletion, so wait for the load.
     leases::block_until_loaded(broker)?;
-    for name in names {
-        confirm_deletion(broker, || {
-            delete_topics(broker, with_retry_topics(broker, name).into_iter())
-        })?;
-        tracing::info!(topic = name, "deleted the topic");
+    let mut seen_names = HashSet::new();
+    let distinct_names: Vec<_> = names
+        .iter()
+        .filter(|name| seen_names.insert(*name))
+        .collect();
+    for batch in distinct_names.chunks(DELETIONS_PER_BATCH) {
+        let topics = batch
+            .iter()
+            .flat_map(|name| with_retry_topics(broker, name));
+        confirm_deletion(broker, || delete_topics(broker, topics))?;
+        for name in batch {
+            tracing::info!(topic = name.as_str(), "deleted the topic");
+        }
     }
     ok()
 }
@@ -391,7 +405,14 @@ pub(super) fn confirm_deletion(
     broker: &BrokerState,
     delete: impl FnOnce() -> Result<(), RequestError>,
 ) -> Result<(), RequestError> {
-    let confirmed = broker.change_state(delete);
+    let confirmed = broker.change_state(|| {
+        let result = delete();
+        // Save the offsets now. Otherwise, if Apache's broker took over this store, it would apply
+        // a deleted topic's offsets to a new topic of the same name, and skip messages.
+        let metadata = &broker.metadata;
+        metadata.offsets.persist(&metadata.config_writer);
+        result
+    });
     let removed = broker.state_log.remove_deleted_queues();
     confirmed.and(removed.map_err(|error| RequestError::system_error(error.to_string())))
 }
@@ -468,6 +489,7 @@ pub(crate) fn get_system_topic_list(
 /// so it may block.
 pub(crate) fn get_topic_stats_info(
     broker: &Arc<BrokerState>,
+    principal: &Principal,
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let topic_name = request.text("topic")?;
@@ -504,6 +526,7 @@ pub(crate) fn get_topic_stats_info(
         .config
         .read_queue_nums
         .max(topic.config.write_queue_nums);
+    let _memory = reserve_queue_rows(broker, principal, [queue_count])?;
     let table = TopicStatsTable {
         offset_table: (0..queue_count)
             .map(queue_stats)

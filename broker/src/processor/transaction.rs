@@ -12,6 +12,7 @@ use protocol::message::{MessageId, MessageRecordView};
 use remoting::Connection;
 use remoting::server::RemotingRequestView;
 
+use super::client_manage::check_name_length;
 use super::deferred::{self, DeferredResponseContext};
 use super::handler::{ExtFieldGetters, RequestError, RequestHandlerResult, ok};
 use super::{RemotingConnectionState, busy};
@@ -105,6 +106,11 @@ fn end_on_blocking_thread(
 
 fn decode(request: &RemotingRequestView<'_>) -> Result<EndTransactionRequest, RequestError> {
     let header: EndTransactionRequestHeader = request.header.header()?;
+
+    // The request may wait for a thread without a reservation of memory, so it must be small.
+    check_name_length("producer group", &header.producer_group)?;
+    check_name_length("topic", header.topic.as_deref().unwrap_or(""))?;
+
     let decision = TransactionDecision::of(header.commit_or_rollback).ok_or_else(|| {
         RequestError::system_error(format!(
             "commitOrRollback is {}; it must be 8 to commit, 12 to roll back, or 0 when that is not known yet",

@@ -200,14 +200,7 @@ pub(crate) fn serve(
 
             let timeout = job.suspend_timeout.unwrap_or_default();
             let deadline = Instant::now() + timeout;
-            let max_pulls = usize::try_from(broker.node.config().max_long_polls).unwrap_or(0);
-
-            // Only ordinary users have a limit of their own on waiting pulls. `user_memory` is set
-            // for exactly these users, because only they have a share of the memory budget.
-            let user_cap = match job.user_memory {
-                Some(_) => broker.user_caps.waiting_pulls,
-                None => usize::MAX,
-            };
+            let (max_pulls, user_cap) = quotas::waiting_pull_limits(broker, &job);
 
             // `hold` hands the job back if it has not suspended the pull.
             let polls = &broker.suspended_polls;

@@ -11,7 +11,7 @@ use protocol::quota::QuotaKind;
 use remoting::Connection;
 
 use crate::authorization::Principal;
-use crate::request_error::RequestError;
+use crate::request_error::{RequestError, busy};
 
 /// Serves a validated pull within the quotas of its user, topic and group.
 ///
@@ -19,7 +19,7 @@ use crate::request_error::RequestError;
 /// checked again after that delay, so that the pulls of one queue cannot starve those of another.
 ///
 /// Fails if the delay would outlast the client's timeout. Also fails if a quota's limit on
-/// connections or on waiting polls is reached.
+/// connections or on waiting polls is reached, or the broker's limit on waiting pulls.
 pub(crate) fn serve_pull(
     broker: &Arc<BrokerState>,
     (connection, connection_permits): (&Arc<Connection>, &ConnectionQuotaPermits),
@@ -52,9 +52,16 @@ pub(crate) fn serve_pull(
         return Ok(());
     }
 
-    // The delayed pull counts against the limit on waiting polls. The delay is subtracted from the
-    // time for which the pull may wait for new messages.
+    // The delayed pull counts against the limits on waiting polls: those of its quotas, and that of
+    // the broker.
     job.admit_waiting()?;
+    let (max_pulls, user_cap) = waiting_pull_limits(broker, &job);
+    let slot = broker
+        .suspended_polls
+        .take_pull_slot(job.user.as_ref(), max_pulls, user_cap)
+        .ok_or_else(busy)?;
+
+    // The delay is subtracted from the time for which the pull may wait for new messages.
     job.suspend_timeout = job.suspend_timeout.and_then(|time| time.checked_sub(delay));
 
     // Serve the pull from a separate task after the delay.
@@ -64,6 +71,7 @@ pub(crate) fn serve_pull(
     let connection = Arc::clone(connection);
     event_loop.spawn_in_share(time_share, async move {
         tokio::time::sleep(delay).await;
+        drop(slot);
         if connection.is_open() {
             let mut out = BytesMut::new();
             super::serve(&broker, &connection, job, &mut out);
@@ -71,4 +79,21 @@ pub(crate) fn serve_pull(
         }
     });
     Ok(())
+}
+
+/// Returns how many pulls may wait in total, and how many the user of `job` may have at most.
+#[inline]
+pub(super) fn waiting_pull_limits(
+    broker: &BrokerState,
+    job: &ValidatedPullRequest,
+) -> (usize, usize) {
+    let max_pulls = usize::try_from(broker.node.config().max_long_polls).unwrap_or(0);
+
+    // Only ordinary users have a limit of their own on waiting pulls. `user_memory` is set for
+    // exactly these users, because only they have a share of the memory budget.
+    let user_cap = match job.user_memory {
+        Some(_) => broker.user_caps.waiting_pulls,
+        None => usize::MAX,
+    };
+    (max_pulls, user_cap)
 }

@@ -30,6 +30,7 @@ use protocol::message::{
 };
 use protocol::response_code;
 use protocol::send::SendHeader;
+use runtime::event_loop;
 use smallvec::SmallVec;
 use store::{
     AppendPriority, AppendResult, ConsumeQueue, PutError, PutMessage, TIMER_TOPIC, TagsCode,
@@ -1035,6 +1036,25 @@ impl<'a> MessageAppender<'a> {
             .map_err(|e| self.map_put_error(&e))
     }
 
+    /// If the caller has a long turn on the event loop, waits until the earlier records are written.
+    ///
+    /// The writer handles all records that are waiting in one round, and each producer waits for the
+    /// end of that round. So a user must not append large batches faster than they are written.
+    #[inline]
+    pub(crate) fn pace_long_turn(&self) {
+        if !event_loop::is_long_turn() {
+            return;
+        }
+
+        // `drive` returns at once if another thread is writing.
+        let store = &self.broker.store;
+        let end = store.appended_offset();
+        store.drive();
+        event_loop::pause_long_turn_until(|| {
+            store.written_offset() >= end || store.writable().is_err()
+        });
+    }
+
     /// Appends the messages of a batch in slices of [`BATCH_SLICE_MESSAGES`]. The messages of other
     /// producers can end up between two slices.
     ///
@@ -1046,6 +1066,7 @@ impl<'a> MessageAppender<'a> {
         messages: &[PutMessage<'_>],
     ) -> Result<AppendResult, RequestError> {
         let append_slice = |slice: &[PutMessage<'_>]| {
+            self.pace_long_turn();
             let appended = self.append(slice)?;
             for message in slice {
                 quotas::charge_index_entries(self.broker, sender, topic, message);

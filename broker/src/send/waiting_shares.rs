@@ -51,7 +51,7 @@ impl WaitingShare {
         let now_ms = broker.node.clock.now_ms();
         let delayed = ScheduledRecord::with_delay_level(levels, delay_level, bytes, now_ms);
         if let Some(record) = delayed
-            && !broker.delay_level_shares.has_room(user, record)
+            && !broker.delay_level_shares.has_room(user, record, now_ms)
         {
             return Err(share_used_up("the messages with a delay level"));
         }
@@ -96,7 +96,11 @@ pub(super) fn check_timer_share(
     sender: &Principal,
     record: ScheduledRecord,
 ) -> Result<(), RequestError> {
-    if limited_user(sender).is_none_or(|user| broker.timer_shares.has_room(user, record)) {
+    let has_room = |user: &Arc<str>| {
+        let now_ms = broker.node.clock.now_ms();
+        broker.timer_shares.has_room(user, record, now_ms)
+    };
+    if limited_user(sender).is_none_or(has_room) {
         Ok(())
     } else {
         Err(share_used_up(

@@ -329,6 +329,24 @@ async fn the_master_lists_a_consumer_that_is_connected_through_a_follower() {
     cluster.end().await;
 }
 
+#[apply(simulated_test!)]
+async fn a_follower_passes_on_only_a_few_unregistrations_at_a_time() {
+    let dir = tempfile::tempdir().unwrap();
+    let (cluster, leader) = group(&dir, "").await;
+    let follower = client(&cluster, (leader + 1) % 3);
+    served(&follower, numbered(1)).await;
+    let leave = request(code::UNREGISTER_CLIENT, &[("clientID", "c")]);
+
+    cluster.nodes[leader].signal(Signal::STOP);
+    let calls = (0..10).map(|_| follower.try_send(leave.clone(), Duration::from_millis(200)));
+    let responses = futures::future::join_all(calls).await;
+    cluster.nodes[leader].signal(Signal::CONT);
+    assert_eq!(responses.iter().flatten().count(), 4);
+
+    served(&follower, leave).await;
+    cluster.end().await;
+}
+
 /// A failed send-back must get no response, because the Go client would mistake an error response
 /// for a success, and drop the message.
 #[apply(simulated_test!)]

@@ -1,6 +1,7 @@
 //! A batch that is too much work for one append is appended in slices, or is refused.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use broker::{Broker, BrokerConfig, BrokerSettings};
 use harness::{
@@ -83,6 +84,36 @@ async fn the_error_for_a_later_slice_says_that_the_earlier_ones_may_be_stored() 
     })
     .await;
     assert_eq!(store.max_offset("T", 0), 1 + SLICE_MESSAGES as i64);
+    broker.shutdown().await;
+}
+
+/// The first request of a connection has a limited time share, like a request of an ordinary user.
+#[apply(simulated_test!)]
+async fn a_large_batch_of_a_limited_share_waits_until_earlier_records_are_written() {
+    let (broker, disk, _directory) = start().await;
+    let store = Arc::clone(&broker.state.store);
+
+    disk.faults.begin(DiskOperation::WriteAt, DiskFault::Hang);
+    let small_client = TestClient::of(&broker);
+    let large_client = TestClient::of(&broker);
+    let send_large_batch = async {
+        eventually("the small batch is appended", async || {
+            store.appended_offset() > store.written_offset()
+        })
+        .await;
+        let earlier_end = store.appended_offset();
+
+        let end_fault = async {
+            tokio::time::sleep(Duration::from_millis(150)).await;
+            let end = store.appended_offset();
+            disk.faults.end();
+            assert_eq!(end, earlier_end);
+        };
+        tokio::join!(large_client.call(batch(SLICE_MESSAGES)), end_fault).0
+    };
+
+    let (small, large) = tokio::join!(small_client.call(batch(1)), send_large_batch);
+    assert!(small.is_success() && large.is_success());
     broker.shutdown().await;
 }
 

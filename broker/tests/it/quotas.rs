@@ -128,7 +128,7 @@ async fn populate(broker: &Broker) {
     }
 }
 
-async fn set_quota(
+pub(crate) async fn set_quota(
     (admin, at): &(AdminClient, String),
     name: &str,
     limits: &[(QuotaKind, u64)],

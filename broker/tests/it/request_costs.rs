@@ -15,11 +15,15 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use ::grpc::message::{Resource, Settings, Subscription, SubscriptionEntry};
+use ::grpc::message::{
+    AckMessageEntry, AckMessageRequest, HeartbeatResponse, Publishing, Resource, Settings,
+    Subscription, SubscriptionEntry, SyncLiteSubscriptionRequest,
+};
 use broker::BrokerConfig;
 use broker_core::BrokerState;
 use broker_core::client::ClientChannelInfo;
-use harness::{RecordingClient, TIMEOUT, TestBroker, eventually, free_port};
+use harness::simulation::SimulatedServer;
+use harness::{RecordingClient, TIMEOUT, TestBroker, apply, eventually, free_port, simulated_test};
 use protocol::body::{
     ConsumerData, HeartbeatData, MessageQueue, SetMessageRequestModeRequestBody, SubscriptionData,
     SubscriptionGroupConfig, TopicConfig,
@@ -30,6 +34,7 @@ use protocol::{
 };
 use remoting::{ClientConfig, Connection, InvokeError, RemotingClient};
 use runtime::simulation::meter::LockId;
+use rustix::process::Signal;
 use tokio::runtime::{Builder, Handle};
 
 use self::parts::{GrpcPart, RemotingPart};
@@ -37,6 +42,7 @@ use self::probe::{APPEND_LOCK, Probe, WRITER_LOCK};
 use crate::counting_allocator::allocated_bytes;
 use crate::every_request::{GROUP, call_grpc, codes, grpc_methods, remoting_request};
 use crate::grpc::GrpcTestClient;
+use crate::support::TestClient;
 
 /// How often the costs are measured to which others are compared.
 const BASELINE_ROUNDS: usize = 3;
@@ -628,6 +634,139 @@ async fn one_request_deletes_a_limited_number_of_topics_or_groups() {
         );
     }
     rig.stop().await;
+}
+
+#[tokio::test]
+async fn the_length_of_a_deletion_list_is_checked_before_its_names_are_authorized() {
+    let directory = tempfile::tempdir().unwrap();
+    let accounts = "accounts:\n- accessKey: somebody\n  secretKey: secret-1\n";
+    std::fs::write(directory.path().join("plain_acl.yml"), accounts).unwrap();
+    let broker = harness::start_broker(BrokerConfig {
+        acl_enable: true,
+        acl_config_path: directory.path().to_string_lossy().into_owned(),
+        ..harness::small_config(&directory.path().join("store"))
+    })
+    .await;
+
+    let client = crate::accounts::client(&broker, "somebody", "secret-1");
+    for (request_code, pointer) in [
+        (code::DELETE_TOPIC_IN_BROKER_LIST, "/topicList"),
+        (code::DELETE_SUBSCRIPTION_GROUP_LIST, "/groupNameList"),
+    ] {
+        let list = RemotingPart::Json(pointer.to_owned());
+        let response = client.call(list.enlarge(request_code, 10_001)).await;
+        assert_eq!(
+            response.remark.as_deref(),
+            Some("the list has more than 10000 names")
+        );
+    }
+    broker.shutdown().await;
+}
+
+/// Access control finds the owner of each retry topic that a request names.
+#[test]
+fn finding_the_owner_of_a_retry_topic_costs_no_more_when_its_name_has_more_parts() {
+    Meter::run(async |meter| {
+        let probe: &'static Probe = Box::leak(Box::default());
+        probe.attach_to_thread();
+        let units_at = |part_count: usize| {
+            let topic = format!("%RETRY%{}", "part_".repeat(part_count));
+            probe.units_of(|| {
+                let owner = meter
+                    .broker
+                    .metadata
+                    .retry_topic_owner(&topic, Some("part"));
+                assert_eq!(owner.unwrap().group, "part");
+            })
+        };
+
+        // The first lookup may initialize thread-local state.
+        units_at(2);
+        assert_eq!(units_at(20), units_at(2));
+    });
+}
+
+#[test]
+fn the_lists_of_grpc_requests_have_a_limited_length() {
+    Meter::run(async |meter| {
+        let client = meter.grpc_client().await;
+        for (method, limit) in [("AckMessage", 10_000), ("SyncLiteSubscription", 100_000)] {
+            let request_limit = format!("more than {limit}");
+            let status = refusal_of_list(&client, method, limit + 1).await;
+            assert!(status.contains(&request_limit), "{method}: {status}");
+        }
+
+        let producer_settings = |topic_count: usize| Settings {
+            publishing: Some(Publishing {
+                topics: vec![Resource::named("T"); topic_count],
+                ..Publishing::default()
+            }),
+            ..Settings::default()
+        };
+        assert!(client.try_start(producer_settings(10_000)).await.is_ok());
+        for settings in [producer_settings(10_001), settings_with_topics(10_001)] {
+            let outcome = meter.grpc_client().await.try_start(settings).await;
+            let status = outcome.err().unwrap();
+            assert!(status.message().contains("more than 10000"), "{status}");
+        }
+    });
+}
+
+/// Calls `method` with a list of `len` empty entries, and returns the text of the response's status.
+async fn refusal_of_list(client: &GrpcTestClient, method: &str, len: usize) -> String {
+    // Every response has its status in the same field.
+    let response: HeartbeatResponse = if method == "AckMessage" {
+        let request = AckMessageRequest {
+            entries: vec![AckMessageEntry::default(); len],
+            ..AckMessageRequest::default()
+        };
+        client.call(method, request).await
+    } else {
+        let request = SyncLiteSubscriptionRequest {
+            lite_topic_set: vec![String::new(); len],
+            ..SyncLiteSubscriptionRequest::default()
+        };
+        client.call(method, request).await
+    };
+    response.status.unwrap().message
+}
+
+#[apply(simulated_test!)]
+async fn sends_that_wait_for_the_route_of_a_new_topic_count_as_in_flight() {
+    let directory = tempfile::tempdir().unwrap();
+    let port = free_port();
+    let name_server_config = namesrv::NamesrvConfig {
+        listen_port: port,
+        ..harness::name_server_config(directory.path())
+    };
+    let name_server = SimulatedServer::start(&[], async move {
+        let server = namesrv::NameServer::start(name_server_config)
+            .await
+            .unwrap();
+        move || server.shutdown()
+    });
+    let broker = harness::start_broker(BrokerConfig {
+        namesrv_addr: format!("127.0.0.1:{port}"),
+        max_in_flight_bytes_per_connection: 64 << 10,
+        ..harness::small_config(&directory.path().join("store"))
+    })
+    .await;
+    broker.state.node.registrar.wait_registered().await;
+
+    name_server.signal(Signal::STOP);
+    let client = TestClient::of(&broker);
+    let send = async |delay_ms: u64| {
+        tokio::time::sleep(std::time::Duration::from_millis(delay_ms)).await;
+        let request = harness::send_request("new", 0, 1, "", b"body");
+        client.call(request).await.code
+    };
+    let response_codes = futures::future::join_all((0..64).map(&send)).await;
+    assert_eq!(response_codes[0], response_code::SUCCESS);
+    assert!(response_codes.contains(&response_code::SYSTEM_BUSY));
+    assert_eq!(send(0).await, response_code::SUCCESS);
+
+    name_server.signal(Signal::CONT);
+    broker.shutdown().await;
 }
 
 fn heartbeat_request(consumers: impl Iterator<Item = ConsumerData>) -> RemotingCommand {

@@ -33,6 +33,7 @@ mod memory_limit;
 mod memory_pools;
 mod metadata;
 mod relays;
+mod retained_memory;
 pub(crate) mod transactions;
 
 const PASSWORD: &str = "secret-1";

@@ -36,8 +36,8 @@ pub enum DecodeError {
     /// The announced header length, in bytes, exceeds the frame.
     #[error("header length {0} exceeds its frame")]
     HeaderLength(usize),
-    /// The header has more ext fields than allowed. The variant holds their number.
-    #[error("header has {0} fields, which is more than allowed")]
+    /// The header has more fields than allowed. The variant holds the number counted so far.
+    #[error("header has at least {0} fields, which is more than allowed")]
     TooManyFields(usize),
     /// The format byte is neither 0 nor 1.
     #[error("unknown header serialization {0}")]

@@ -29,8 +29,14 @@ const BINARY_FIXED: usize = 21;
 
 /// The maximum number of ext fields in a header. A request has a few dozen at most, but the
 /// response with a topic's route can have one for each broker. The limit bounds memory: a map of
-/// many short fields can be 20 times as large as their header.
+/// many short fields can be 20 times as large as their header. It also bounds the steps of each
+/// lookup, so fields with the value null count too. The same limit applies to the members of a JSON
+/// header itself.
 pub(crate) const MAX_EXT_FIELDS: usize = 16_384;
+
+/// The maximum length of a request's header in JSON. Each lookup of an ext field scans the text
+/// again, including any white space and escapes. The limit is enough for the longest list of names.
+pub(crate) const MAX_JSON_REQUEST_HEADER: usize = 4 << 20;
 
 /// The maximum number of fields in a [`JsonHeaderFieldIndex`]. The header of a send request has 14
 /// fields.
@@ -166,7 +172,9 @@ impl<'a> RemotingHeaderView<'a> {
         strict_json: &'a mut Vec<u8>,
     ) -> Result<Self, DecodeError> {
         let error = match Self::parse(serialize_type, header) {
-            Err(error @ DecodeError::TooManyFields(_)) => return Err(error),
+            Err(error @ (DecodeError::TooManyFields(_) | DecodeError::TooLong(_))) => {
+                return Err(error);
+            }
             Err(error) if serialize_type == SerializeType::Json => error,
             result => return result,
         };
@@ -273,7 +281,11 @@ impl<'a> RemotingHeaderView<'a> {
 
         scanner.expect(b'{')?;
         if !scanner.consume_close(b'}') {
-            loop {
+            for member_count in 1.. {
+                if member_count > MAX_EXT_FIELDS {
+                    return Err(DecodeError::TooManyFields(member_count));
+                }
+
                 let key = scanner.key()?;
                 match key.bytes {
                     b"code" => view.code = scanner.int()?,
@@ -302,6 +314,9 @@ impl<'a> RemotingHeaderView<'a> {
         scanner.skip_whitespace();
         if scanner.position != header.len() {
             return Err(scanner.error());
+        }
+        if header.len() > MAX_JSON_REQUEST_HEADER && !view.is_response() {
+            return Err(DecodeError::TooLong(header.len()));
         }
         Ok(view)
     }
@@ -742,7 +757,11 @@ impl<'a> JsonScanner<'a> {
         let fields = &mut index.key_and_value_spans;
         let mut field_count = 0;
         if !self.consume_close(b'}') {
-            loop {
+            for member_count in 1.. {
+                if member_count > MAX_EXT_FIELDS {
+                    return Err(DecodeError::TooManyFields(member_count));
+                }
+
                 let member = match self.try_read_compact_member() {
                     Some(spans) => Some(spans),
                     None => self.read_any_member()?,
@@ -759,10 +778,6 @@ impl<'a> JsonScanner<'a> {
                     break;
                 }
             }
-        }
-
-        if field_count > MAX_EXT_FIELDS {
-            return Err(DecodeError::TooManyFields(field_count));
         }
 
         // A span cannot represent the positions in a very long header. For such a header, mark the

@@ -12,7 +12,7 @@
 //! and [`parse`] have no such limit. They are for files, and for the tables of other servers.
 
 use serde::Serialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Map, Number, Value};
 
 pub(crate) use self::memory::MemoryAllowance;
@@ -208,15 +208,11 @@ fn parse_within(text: &[u8], max_bytes: usize) -> Result<Value, JsonError> {
 /// Writes compact JSON. Integer keys are quoted. Message queues that are used as map keys are
 /// written in the form that `style` selects.
 pub fn to_vec<T: Serialize>(body: &T, style: MessageQueueJsonKeyStyle) -> Vec<u8> {
-    let result = match style {
-        MessageQueueJsonKeyStyle::Escaped => serde_json::to_vec(body),
-        MessageQueueJsonKeyStyle::Raw => serde_json::to_value(body).map(|value| {
-            let mut out = Vec::new();
-            write_raw(&value, &mut out);
-            out
-        }),
-    };
-    assume_written(result)
+    let mut text = assume_written(serde_json::to_vec(body));
+    if style == MessageQueueJsonKeyStyle::Raw {
+        unquote_object_keys(&mut text);
+    }
+    text
 }
 
 /// Writes compact standard JSON. The keys of all maps must serialize as strings or integers.
@@ -238,49 +234,54 @@ fn assume_written<T: Default>(written: serde_json::Result<T>) -> T {
     })
 }
 
-/// Writes compact JSON in fastjson's dialect, which allows an object as a map key. In `value`, such
-/// a key is a string that holds the object's JSON text. That text is written as it is, without
-/// quotes or escapes.
-fn write_raw(value: &Value, out: &mut Vec<u8>) {
-    match value {
-        Value::Object(members) => {
-            out.push(b'{');
-            for (index, (key, member)) in members.iter().enumerate() {
-                if index > 0 {
-                    out.push(b',');
-                }
+/// Converts compact standard JSON to fastjson's dialect, which allows an object as a map key. Each
+/// key that holds the JSON text of an object loses its quotes and escapes. The text only shrinks,
+/// so it is converted in place.
+fn unquote_object_keys(text: &mut Vec<u8>) {
+    let mut read_len = 0;
+    let mut written_len = 0;
+    while read_len < text.len() {
+        let token = read_len..read_len + token_len(&text[read_len..]);
+        read_len = token.end;
 
-                let key_is_object =
-                    key.starts_with('{') && serde_json::from_str::<Map<String, Value>>(key).is_ok();
-                if key_is_object {
-                    out.extend_from_slice(key.as_bytes());
-                } else {
-                    write_plain(key, out);
-                }
-
-                out.push(b':');
-                write_raw(member, out);
-            }
-            out.push(b'}');
+        let is_key = text.get(token.end) == Some(&b':');
+        if is_key && let Some(object) = object_in_string(&text[token.clone()]) {
+            text[written_len..][..object.len()].copy_from_slice(object.as_bytes());
+            written_len += object.len();
+        } else {
+            text.copy_within(token.clone(), written_len);
+            written_len += token.len();
         }
-        Value::Array(items) => {
-            out.push(b'[');
-            for (index, item) in items.iter().enumerate() {
-                if index > 0 {
-                    out.push(b',');
-                }
-                write_raw(item, out);
-            }
-            out.push(b']');
-        }
-        other => write_plain(other, out),
     }
+    text.truncate(written_len);
 }
 
-fn write_plain<T: Serialize + ?Sized>(value: &T, out: &mut Vec<u8>) {
-    // Writing a simple value to memory cannot fail.
-    let written = serde_json::to_writer(out, value);
-    debug_assert!(written.is_ok());
+/// Returns the length of the JSON string with which `text` begins. If `text` does not begin with a
+/// string, returns the length of everything before the next string.
+fn token_len(text: &[u8]) -> usize {
+    if !text.starts_with(b"\"") {
+        return memchr::memchr(b'"', text).unwrap_or(text.len());
+    }
+
+    let mut position = 1;
+    while let Some(byte) = text.get(position) {
+        match byte {
+            b'"' => return position + 1,
+            b'\\' => position += 2,
+            _ => position += 1,
+        }
+    }
+    text.len()
+}
+
+/// Returns the content of the JSON string `token`, if that content is the JSON text of an object.
+fn object_in_string(token: &[u8]) -> Option<String> {
+    if !token.starts_with(b"\"{") {
+        return None;
+    }
+    let content: String = serde_json::from_slice(token).ok()?;
+    let is_json = serde_json::from_str::<IgnoredAny>(&content).is_ok();
+    is_json.then_some(content)
 }
 
 /// Returns the path of `value` if it is a reference, which has the form `{"$ref":path}`.

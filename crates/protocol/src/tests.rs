@@ -588,6 +588,45 @@ fn a_header_has_a_limited_number_of_fields_in_both_formats() {
 }
 
 #[test]
+fn every_member_of_a_json_header_counts_toward_the_limit() {
+    use crate::header_view::MAX_EXT_FIELDS;
+
+    let too_many = Err(DecodeError::TooManyFields(MAX_EXT_FIELDS + 1));
+    for (count, expected) in [(MAX_EXT_FIELDS, Ok(())), (MAX_EXT_FIELDS + 1, too_many)] {
+        let members = vec![r#""unset":null"#; count].join(",");
+        let object = format!("{{{members}}}");
+        for header in [format!(r#"{{"extFields":{object}}}"#), object] {
+            let result = parse_json_header(&header);
+            assert_eq!(result, expected);
+        }
+    }
+}
+
+fn parse_json_header(header: &str) -> Result<(), DecodeError> {
+    RemotingHeaderView::parse_dialect(SerializeType::Json, header.as_bytes(), &mut Vec::new())
+        .map(drop)
+}
+
+#[test]
+fn the_json_header_of_a_request_has_a_limited_length() {
+    use crate::header_view::MAX_JSON_REQUEST_HEADER;
+
+    let header = |flag: i32, length: usize| {
+        let remark = "r".repeat(length);
+        format!(r#"{{"flag":{flag},"remark":"{remark}"}}"#)
+    };
+    let longest_remark = MAX_JSON_REQUEST_HEADER - header(0, 0).len();
+
+    assert_eq!(parse_json_header(&header(0, longest_remark)), Ok(()));
+    assert_eq!(
+        parse_json_header(&header(0, longest_remark + 1)),
+        Err(DecodeError::TooLong(MAX_JSON_REQUEST_HEADER + 1))
+    );
+    let response = header(crate::frame::FLAG_RESPONSE, longest_remark + 1);
+    assert_eq!(parse_json_header(&response), Ok(()));
+}
+
+#[test]
 fn a_header_in_fastjsons_dialect_has_a_low_memory_limit() {
     let peak_bytes_and_result = |count: usize| {
         let header = format!("{{code:1,padding:[{}]}}", "{a:1},".repeat(count));

@@ -2,7 +2,8 @@
 //!
 //! The task reads into a reused buffer, passes every complete frame of a read to the service, and
 //! writes all responses with one call. If the peer sends more requests than the task can handle in
-//! one time slice, the task lets other connections run before it continues.
+//! one time slice, the task lets other connections run before it continues. An expensive
+//! frame waits for a long turn on the event loop; see [`TimeShareCell::try_long_turn`].
 //!
 //! Other threads can also send frames. If the task is asleep and has no unsent output, the sending
 //! thread writes its frame directly to the socket. Otherwise the frame goes into the outbox, a
@@ -20,7 +21,7 @@ mod output;
 mod service;
 mod time_slice;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::fmt;
 use std::future::Future;
 use std::net::SocketAddr;
@@ -51,7 +52,7 @@ use tokio_util::sync::CancellationToken;
 use self::input::ConnectionReadBuffer;
 use self::output::ConnectionWriteQueue;
 pub use self::service::{RemotingService, ServerConfig};
-use self::time_slice::TimeSlice;
+use self::time_slice::{LONG_TURN_BYTES, TimeSlice, is_expensive_body};
 use crate::log_throttle::LogThrottle;
 use crate::signature::Credentials;
 use crate::tls::{self, MaybeTlsStream};
@@ -79,6 +80,10 @@ const MIN_RELAYED_BYTES: usize = 4 * 1024;
 /// of these responses are added up, and the connection is closed if the sum exceeds this limit. A
 /// peer that is only busy reading a long response does not reach the limit.
 const MAX_OVERDRAFT_BYTES: usize = 64 * 1024;
+
+/// The maximum total size of the [notices](Connection::notify) that wait for one congested
+/// connection. That is enough for the rebalance notices of about 200 consumer groups.
+const MAX_POSTPONED_NOTICE_BYTES: usize = 32 * 1024;
 
 /// A marker value for `Connection::request_deferral_us`. It means that the service is handling a
 /// request that was deferred earlier.
@@ -123,6 +128,11 @@ struct ConnectionOutbox {
     was_written_by_other_thread: bool,
     /// Whether a caller waits for [`Connection::outbox_drained`].
     has_drain_waiter: bool,
+    /// The frames of the [notices](Connection::notify) that wait until the connection is no longer
+    /// congested.
+    postponed_notices: BTreeSet<Box<[u8]>>,
+    /// The total size of `postponed_notices`.
+    postponed_notice_bytes: usize,
 }
 
 impl ConnectionOutbox {
@@ -135,7 +145,28 @@ impl ConnectionOutbox {
             is_first_frame_partly_sent: false,
             was_written_by_other_thread: false,
             has_drain_waiter: false,
+            postponed_notices: BTreeSet::new(),
+            postponed_notice_bytes: 0,
         }
+    }
+
+    /// Keeps the frame of a notice for later, unless an equal frame is waiting or there is no room.
+    fn postpone_notice(&mut self, frame: &[u8]) {
+        let total_bytes = self.postponed_notice_bytes + frame.len();
+        if total_bytes <= MAX_POSTPONED_NOTICE_BYTES && self.postponed_notices.insert(frame.into())
+        {
+            self.postponed_notice_bytes = total_bytes;
+        }
+    }
+
+    /// Adds the postponed notices to `frames`.
+    #[cold]
+    fn queue_postponed_notices(&mut self) {
+        for frame in std::mem::take(&mut self.postponed_notices) {
+            self.frames.tail.extend_from_slice(&frame);
+        }
+        self.frames.update_charge();
+        self.postponed_notice_bytes = 0;
     }
 
     /// Writes as much of `frames` as the socket accepts without blocking, and returns the number of
@@ -411,6 +442,13 @@ impl Connection {
             let user_memory = self.user_memory.get();
             cell.set(user_memory.map_or(TimeShare::UNLIMITED, |memory| memory.time_share));
         }
+    }
+
+    /// Whether the connection's task may handle an expensive frame now. If not, it must yield first.
+    #[cold]
+    fn try_long_turn(&self) -> bool {
+        let cell = self.time_share.get();
+        cell.is_none_or(TimeShareCell::try_long_turn)
     }
 
     /// Whether the connection is safe from being closed to make room for a new connection.
@@ -730,7 +768,31 @@ impl Connection {
         !is_overfull
     }
 
-    /// Sends a oneway request, to which the peer does not respond.
+    /// Sends a *notice*: a short oneway request that says nothing new if it is repeated, and whose
+    /// content the peer also learns by polling.
+    ///
+    /// While the connection is [congested](Self::is_congested), notices are postponed, and equal
+    /// ones are merged. Notices beyond `MAX_POSTPONED_NOTICE_BYTES` are dropped. So the events
+    /// that cause notices cannot make the output of a slow peer grow.
+    pub fn notify(&self, command: RemotingCommand) {
+        let mut command = command.oneway();
+        self.prepare_request(&mut command);
+        // No response refers to the id, and without it equal notices have equal frames.
+        command.opaque = 0;
+        let frame = command.to_frame();
+
+        let mut outbox = self.outbox.lock();
+        if self.needs_backpressure(outbox.frames.len() + outbox.write_queue_unsent_bytes) {
+            outbox.postpone_notice(&frame);
+        } else {
+            drop(outbox);
+            self.send_encoded(&frame);
+        }
+    }
+
+    /// Sends a oneway request, to which the peer does not respond. The request is queued even if
+    /// there is no memory for it, so the caller must limit the unsent output. See also
+    /// [`Connection::notify`].
     pub fn oneway(&self, command: RemotingCommand) -> bool {
         let mut command = command.oneway();
         self.prepare_request(&mut command);
@@ -999,6 +1061,8 @@ impl RequestCorrelationFields for RemotingRequestView<'_> {
 
 /// What [`ConnectionTask::dispatch_frame`] did with a frame in the read buffer.
 enum FrameOutcome {
+    /// The frame is expensive, and stays in the buffer until the task has a long turn.
+    NeedsLongTurn,
     /// The frame was handled, and its bytes must now be consumed from the buffer.
     Handled { frame_len: usize },
     /// The frame has not arrived completely yet.
@@ -1544,6 +1608,13 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         // The task is awake, so other threads must not write to the socket themselves.
         outbox.waker = None;
 
+        if outbox.postponed_notice_bytes > 0 {
+            let unsent_bytes = outbox.frames.len() + self.output.len();
+            if !self.connection.needs_backpressure(unsent_bytes) {
+                outbox.queue_postponed_notices();
+            }
+        }
+
         if !outbox.frames.is_empty() {
             // Merge the outbox into the task's output. Normally, the frames of the outbox go last.
             // But if another thread has already written a part of the outbox's first frame to the
@@ -1763,6 +1834,8 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
                         self.time_slice.measure();
                     }
                 }
+                // Ending the time slice makes the task yield, and dispatch the frame again.
+                Ok(FrameOutcome::NeedsLongTurn) => self.time_slice.end(),
                 Ok(
                     FrameOutcome::Incomplete
                     | FrameOutcome::Deferred
@@ -1821,6 +1894,10 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         let frame_len = 4 + length;
 
         let (serialize_type, header, body) = split_frame(frame)?;
+        if header.len() > LONG_TURN_BYTES && !self.connection.try_long_turn() {
+            return Ok(FrameOutcome::NeedsLongTurn);
+        }
+
         let mut json_scratch = Vec::new();
         let header = self
             .header_cache
@@ -1847,6 +1924,13 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
             response.body = Bytes::copy_from_slice(body);
             self.connection.complete(response);
             return Ok(FrameOutcome::Handled { frame_len });
+        }
+
+        if body.len() > LONG_TURN_BYTES
+            && is_expensive_body(header.code, body)
+            && !self.connection.try_long_turn()
+        {
+            return Ok(FrameOutcome::NeedsLongTurn);
         }
 
         let request = RemotingRequestView {

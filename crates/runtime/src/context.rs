@@ -7,4 +7,7 @@ thread_local! {
     /// Whether a driver of an event loop is polling tasks on this thread.
     #[cfg(feature = "tokio")]
     pub(crate) static IS_DRIVING: Cell<bool> = const { Cell::new(false) };
+    /// Whether the task that a driver is polling on this thread has a long turn.
+    #[cfg(feature = "tokio")]
+    pub(crate) static IS_LONG_TURN: Cell<bool> = const { Cell::new(false) };
 }

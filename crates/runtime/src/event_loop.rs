@@ -7,7 +7,10 @@
 //!
 //! Tasks use tokio's sockets and timers as usual. They are polled in the order in which they were
 //! woken, unless their [`TimeShare`] has used up its time. Such tasks let all other tasks go first.
+//! Before a task with a limited share does expensive work, it waits for a *long turn*
+//! ([`TimeShareCell::try_long_turn`]).
 
+mod long_turn;
 mod time_share;
 
 use std::fmt;
@@ -19,9 +22,11 @@ use tokio::sync::Notify;
 use tokio::task::coop;
 use tokio::time::Instant;
 
+use self::long_turn::LongTurns;
+pub use self::long_turn::{is_long_turn, pause_long_turn_until};
 use self::time_share::{ReadyTask, ReadyTasks};
 pub use self::time_share::{TimeShare, TimeShareCell};
-use crate::context::IS_DRIVING;
+use crate::context::{IS_DRIVING, IS_LONG_TURN};
 
 /// The number of ready tasks per awake driver above which another driver is woken. One send request
 /// and the pull requests that it triggers stay below this limit, so their tasks run on one thread.
@@ -45,11 +50,13 @@ struct Scheduler {
 #[derive(Default)]
 struct RunQueue {
     tasks: ReadyTasks,
+    long_turns: LongTurns,
     /// The wakeup signals of the idle drivers. The driver that became idle most recently is woken
     /// first, because its CPU cache is the warmest.
     idle_drivers: Vec<Arc<Notify>>,
     /// The number of drivers that were woken but have not started running yet.
     notified_driver_count: usize,
+    /// The number of running drivers, apart from those that are busy with a long turn.
     running_driver_count: usize,
     /// Counts the calls of [`EventLoop::relieve`], and is reset whenever a driver asks for its next
     /// task. A growing count means that all drivers are stuck.
@@ -80,6 +87,9 @@ impl EventLoop {
 
     /// Spawns a task whose time is charged to `share`. If the share is unlimited, the task needs no
     /// accounting, so it runs directly on tokio.
+    ///
+    /// A task that is spawned during a long turn may continue the expensive work, so its first poll
+    /// is a long turn too.
     pub fn spawn_in_share(
         &self,
         share: TimeShare,
@@ -88,7 +98,11 @@ impl EventLoop {
         if share == TimeShare::UNLIMITED {
             crate::task::spawn(task);
         } else {
-            self.start(Some(TimeShareCell::new(share)), task).detach();
+            let cell = TimeShareCell::new(share);
+            if is_long_turn() {
+                cell.request_long_turn();
+            }
+            self.start(Some(cell), task).detach();
         }
     }
 
@@ -146,7 +160,10 @@ impl EventLoop {
 impl Scheduler {
     fn spawn_drivers(self: &Arc<Self>) {
         let workers = tokio::runtime::Handle::current().metrics().num_workers();
-        for _ in 0..workers.max(MIN_DRIVERS) {
+        let driver_count = workers.max(MIN_DRIVERS);
+        self.run_queue.lock().long_turns = LongTurns::new(driver_count);
+
+        for _ in 0..driver_count {
             let driver = Driver {
                 scheduler: Arc::downgrade(self),
                 wakeup: Arc::default(),
@@ -182,6 +199,28 @@ impl Scheduler {
             let duration = started_at.elapsed();
             self.run_queue.lock().tasks.charge(share, duration);
         }
+    }
+
+    /// Like [`Self::run_task`], but leaves the other tasks to another driver and another thread.
+    #[cold]
+    fn run_long_turn(&self, task: ReadyTask, share: TimeShare) {
+        crate::task::hand_over_worker(|| {
+            let mut queue = self.run_queue.lock();
+            queue.running_driver_count -= 1;
+            if queue.tasks.queued_count() > 0 || queue.tasks.has_postponed() {
+                wake_driver(queue);
+            } else {
+                drop(queue);
+            }
+
+            IS_LONG_TURN.set(true);
+            self.run_task(task, share);
+            IS_LONG_TURN.set(false);
+        });
+
+        let mut queue = self.run_queue.lock();
+        queue.running_driver_count += 1;
+        queue.long_turns.end(share);
     }
 }
 
@@ -227,6 +266,7 @@ struct Driver {
 /// What a driver does next.
 enum DriverStep {
     Run(ReadyTask, TimeShare),
+    RunLongTurn(ReadyTask, TimeShare),
     /// Only postponed tasks are ready. Yield, so that tokio polls the sockets before the next
     /// round.
     EndRound,
@@ -256,6 +296,14 @@ impl Driver {
             loop {
                 match self.next_step(&scheduler, has_yielded) {
                     DriverStep::Run(task, share) => scheduler.run_task(task, share),
+                    DriverStep::RunLongTurn(task, share) => {
+                        scheduler.run_long_turn(task, share);
+
+                        // This thread may no longer be a worker. Yielding moves the driver to one.
+                        tokio::task::yield_now().await;
+                        has_yielded = true;
+                        continue;
+                    }
                     DriverStep::EndRound => {
                         tokio::task::yield_now().await;
                         has_yielded = true;
@@ -286,9 +334,27 @@ impl Driver {
             queue.tasks.try_begin_round();
         }
 
-        if let Some((task, share)) = queue.tasks.pop() {
-            return DriverStep::Run(task, share);
+        loop {
+            if queue.long_turns.has_waiting()
+                && let Some((task, share)) = queue.long_turns.try_begin()
+            {
+                return DriverStep::RunLongTurn(task, share);
+            }
+
+            let Some((task, share)) = queue.tasks.pop() else {
+                break;
+            };
+            let cell = task.metadata().as_ref();
+            let needs_long_turn = share != TimeShare::UNLIMITED
+                && cell.is_some_and(TimeShareCell::take_long_turn_request);
+            if !needs_long_turn {
+                return DriverStep::Run(task, share);
+            }
+            queue.long_turns.push(share, task);
         }
+
+        // Tasks that still wait for a long turn need no driver now. The driver that ends a long
+        // turn begins the next one.
         if queue.tasks.has_postponed() {
             return DriverStep::EndRound;
         }
@@ -307,8 +373,10 @@ impl Drop for Driver {
             let mut queue = scheduler.run_queue.lock();
             queue.is_closed = true;
             let tasks = std::mem::take(&mut queue.tasks);
+            let long_turns = std::mem::take(&mut queue.long_turns);
             drop(queue);
             drop(tasks);
+            drop(long_turns);
         }
     }
 }
@@ -440,6 +508,109 @@ mod tests {
         event_loop
             .run(unlimited(), async move { unblock.send(()).unwrap() })
             .await;
+    }
+
+    /// Spawns a task of `share` that does `work` in a long turn.
+    fn spawn_long_turn(
+        event_loop: &EventLoop,
+        share: TimeShare,
+        work: impl FnOnce() + Send + 'static,
+    ) {
+        let cell = TimeShareCell::new(share);
+        let task = {
+            let cell = cell.clone();
+            async move {
+                cell.long_turn().await;
+                work();
+            }
+        };
+        event_loop.start(Some(cell), task).detach();
+    }
+
+    #[test]
+    fn long_turns_leave_a_driver_and_a_worker_to_other_tasks() {
+        const TASKS_PER_SHARE: usize = 4;
+        const TIMEOUT: Duration = Duration::from_secs(30);
+
+        // A share has one long turn at a time, and one driver is left. There are at least two.
+        for (workers, share_count, expected_count) in [(1, 2, 1), (2, 2, 1), (4, 1, 1), (4, 5, 3)] {
+            let mut builder = tokio::runtime::Builder::new_multi_thread();
+            let runtime = builder.worker_threads(workers).enable_time().build();
+            let runtime = runtime.unwrap();
+            let _context = runtime.enter();
+            let event_loop = EventLoop::default();
+
+            // Each long turn blocks until its sender in `releases` is dropped.
+            let (begin, begun) = mpsc::channel();
+            let mut releases = Vec::new();
+            for share in (0..share_count).map(|_| TimeShare::unique()) {
+                for _ in 0..TASKS_PER_SHARE {
+                    let (release, released) = mpsc::channel::<()>();
+                    releases.push(release);
+                    let begin = begin.clone();
+                    spawn_long_turn(&event_loop, share, move || {
+                        begin.send(()).unwrap();
+                        released.recv().unwrap_err();
+                    });
+                }
+            }
+            for _ in 0..expected_count {
+                begun.recv_timeout(TIMEOUT).unwrap();
+            }
+
+            // A timer fires only if a worker is free.
+            let (done, ended) = mpsc::channel();
+            event_loop.spawn_in_share(TimeShare::unique(), async move {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+                done.send(()).unwrap();
+            });
+            ended.recv_timeout(TIMEOUT).unwrap();
+            assert_eq!(begun.try_iter().count(), 0);
+
+            drop(releases);
+            for _ in expected_count..share_count * TASKS_PER_SHARE {
+                begun.recv_timeout(TIMEOUT).unwrap();
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn shares_get_their_long_turns_in_rotation() {
+        let busy_share = TimeShare::unique();
+        let quiet_share = TimeShare::unique();
+        let mut turns = LongTurns::new(MIN_DRIVERS);
+        for share in [busy_share, busy_share, busy_share, quiet_share] {
+            let builder = async_task::Builder::new().metadata(None);
+            turns.push(share, builder.spawn(|_| async {}, drop).0);
+        }
+
+        for expected_share in [busy_share, quiet_share, busy_share, busy_share] {
+            let (_, share) = turns.try_begin().unwrap();
+            assert_eq!(share, expected_share);
+            assert!(turns.try_begin().is_none());
+            turns.end(share);
+        }
+        assert!(!turns.has_waiting());
+    }
+
+    #[tokio::test]
+    async fn a_task_that_is_spawned_in_a_long_turn_begins_with_one() {
+        let event_loop = EventLoop::default();
+        let inner = event_loop.clone();
+        let share = TimeShare::unique();
+        let (sender, has_long_turn) = oneshot::channel();
+        spawn_long_turn(&event_loop, share, move || {
+            inner.spawn_in_share(share, async move { sender.send(is_long_turn()).unwrap() });
+        });
+        assert_eq!(has_long_turn.await, Ok(true));
+    }
+
+    #[tokio::test]
+    async fn a_task_with_an_unlimited_share_needs_no_long_turn() {
+        let cell = unlimited();
+        let task_cell = cell.clone();
+        let task = async move { assert!(task_cell.try_long_turn() && !is_long_turn()) };
+        EventLoop::default().run(cell, task).await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

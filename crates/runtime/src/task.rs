@@ -63,6 +63,11 @@ pub fn block_in_place<T>(work: impl FnOnce() -> T) -> T {
     #[cfg(feature = "simulation")]
     let _measurement = Measurement::begin(Section::BlockInPlace);
 
+    hand_over_worker(work)
+}
+
+/// Like [`block_in_place`], but a simulation's meter still counts `work` as part of the turn.
+pub(crate) fn hand_over_worker<T>(work: impl FnOnce() -> T) -> T {
     let flavor = tokio::runtime::Handle::try_current().map(|runtime| runtime.runtime_flavor());
     match flavor {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),

@@ -1,6 +1,5 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use protocol::body::{ConsumeFromWhere, ConsumeType, ConsumerData, MessageModel, SubscriptionData};
@@ -51,8 +50,6 @@ impl Default for ConsumerManager {
 #[derive(Debug, Default)]
 pub struct ConsumerGroup {
     state: RwLock<ConsumerGroupState>,
-    /// Whether a notification of the members is queued; see [`Self::begin_notification`].
-    is_notification_queued: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -389,18 +386,6 @@ impl ConsumerGroup {
     /// The number of connections in the group.
     pub fn member_count(&self) -> usize {
         self.state.read().members_by_connection_id.len()
-    }
-
-    /// Records that the caller is about to queue a notification of the members. Returns false if a
-    /// notification is already queued, so that no second one is needed.
-    pub fn begin_notification(&self) -> bool {
-        !self.is_notification_queued.swap(true, Ordering::SeqCst)
-    }
-
-    /// Records that no notification is queued any more. Call this *before* sending the
-    /// notification, so that a later change of the group queues a new one.
-    pub fn end_notification(&self) {
-        self.is_notification_queued.store(false, Ordering::SeqCst);
     }
 
     /// The topics that any member subscribes to. In contrast, [`Self::subscriptions`] has only the

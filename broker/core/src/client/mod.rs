@@ -15,7 +15,7 @@ mod producer;
 pub mod rebalance_lock;
 mod routes;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -30,7 +30,7 @@ pub use producer::ProducerManager;
 use protocol::LanguageCode;
 use remoting::Connection;
 pub use routes::TopicRouteCache;
-use runtime::sync::RwLock;
+use runtime::sync::{Mutex, RwLock};
 
 /// A client on one connection, as described by its last heartbeat.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,6 +71,27 @@ pub trait GrpcClientSession: Send + Sync {
 
     /// Ends the session.
     fn close(&self);
+}
+
+/// The names of the consumer groups whose members have yet to be notified of a change.
+#[derive(Default)]
+pub struct GroupsToNotify(Mutex<BTreeSet<String>>);
+
+impl GroupsToNotify {
+    /// Adds `groups`. Returns true if no group was waiting before, in which case the caller must
+    /// arrange a call of [`Self::take`].
+    pub fn add(&self, groups: Vec<String>) -> bool {
+        let mut waiting_groups = self.0.lock();
+        let was_empty = waiting_groups.is_empty();
+        waiting_groups.extend(groups);
+        was_empty
+    }
+
+    /// Removes and returns all groups. Notify their members *after* this call, so that a later
+    /// change causes another notification.
+    pub fn take(&self) -> BTreeSet<String> {
+        std::mem::take(&mut self.0.lock())
+    }
 }
 
 /// The open remoting connections and gRPC sessions that have sent a heartbeat. Connections and

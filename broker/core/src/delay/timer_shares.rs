@@ -4,7 +4,11 @@
 //! messages for days that are all due in one second, and so delay the timers of all other users.
 //! The limit applies to windows of several seconds, because a backlog also delays the next slots.
 //!
-//! Messages with a delay level are limited in the same way, by a separate [`TimerShares`].
+//! The timer index keeps one *period* of due times in memory. If the process has a memory limit, a
+//! second rule therefore limits the memory that a user's messages of one period will need.
+//!
+//! Messages with a delay level are limited by a separate [`TimerShares`]. They need no memory while
+//! they wait, so only the first rule applies to them.
 //!
 //! The log does not record the user, so each broker counts only the messages that it has accepted
 //! since its start.
@@ -13,6 +17,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use runtime::sync::Mutex;
+use store::TIMER_PERIOD_MS;
 
 use super::schedule::DelayLevels;
 
@@ -26,6 +31,10 @@ const MIN_MESSAGE_BYTES: u64 = 1 << 10;
 /// Beyond that number, the windows furthest in the future are dropped, so the user's messages in
 /// them are not limited.
 const MAX_WINDOWS: usize = 1 << 14;
+/// The memory that the timer index needs for a message while the message's period is loaded.
+const LOADED_ENTRY_BYTES: usize = 16;
+/// The additional memory for each message of the due time that is being delivered.
+const DUE_ENTRY_BYTES: usize = 32;
 
 /// A record for the timer topic or the schedule topic.
 #[derive(Clone, Copy, Debug)]
@@ -62,15 +71,41 @@ pub struct TimerShares(Mutex<TimerUsage>);
 
 struct TimerUsage {
     bytes_per_window: u64,
-    /// For each user who has ever scheduled a message, maps a window's number to the total size of
-    /// the user's messages that are due in that window.
-    windows_by_user: HashMap<Arc<str>, BTreeMap<i64, u64>>,
+    /// The most memory that one user's messages of one period may need.
+    memory_cap: usize,
+    /// For each user who has ever scheduled a message, maps a window's number to the user's
+    /// messages that are due in that window.
+    windows_by_user: HashMap<Arc<str>, BTreeMap<i64, WindowUsage>>,
+}
+
+/// The messages of one user that are due in one window.
+#[derive(Default)]
+struct WindowUsage {
+    bytes: u64,
+    message_count: usize,
+}
+
+/// Estimates the most memory that the timer index will need for the messages in `windows`, during
+/// the period that contains `due_ms`. Messages of past windows have been delivered.
+fn period_memory(windows: &BTreeMap<i64, WindowUsage>, due_ms: i64, now_ms: i64) -> usize {
+    let period_start_ms = due_ms - due_ms % TIMER_PERIOD_MS;
+    let first_window = period_start_ms.max(now_ms) / WINDOW_MS;
+    let last_window = period_start_ms.saturating_add(TIMER_PERIOD_MS - 1) / WINDOW_MS;
+
+    let mut total_count = 0;
+    let mut largest_count = 0;
+    for (_, window) in windows.range(first_window.min(last_window)..=last_window) {
+        total_count += window.message_count;
+        largest_count = window.message_count.max(largest_count);
+    }
+    total_count * LOADED_ENTRY_BYTES + largest_count * DUE_ENTRY_BYTES
 }
 
 impl Default for TimerShares {
     fn default() -> Self {
         Self(Mutex::new(TimerUsage {
             bytes_per_window: MAX_BYTES_PER_WINDOW,
+            memory_cap: usize::MAX,
             windows_by_user: HashMap::new(),
         }))
     }
@@ -82,18 +117,32 @@ impl TimerShares {
         self.0.lock().bytes_per_window = bytes;
     }
 
-    /// Whether `user` may add `record`. The limit protects other users' timers from delays, so it
-    /// applies only once a second user has scheduled messages.
-    pub fn has_room(&self, user: &str, record: ScheduledRecord) -> bool {
+    /// Limits the memory that one user's messages of one period may need.
+    pub(crate) fn set_memory_cap(&self, bytes: usize) {
+        self.0.lock().memory_cap = bytes;
+    }
+
+    /// Whether `user` may add `record`. The limit on a window protects other users' timers from
+    /// delays, so it applies only once a second user has scheduled messages. The limit on memory
+    /// always applies.
+    pub fn has_room(&self, user: &str, record: ScheduledRecord, now_ms: i64) -> bool {
         let usage = self.0.lock();
         let Some(windows) = usage.windows_by_user.get(user) else {
             return true;
         };
+        let share_count: u8 = if record.is_recall { 2 } else { 1 };
 
-        let used_bytes = windows.get(&(record.due_ms / WINDOW_MS)).copied();
-        let share_count = if record.is_recall { 2 } else { 1 };
+        if usage.memory_cap != usize::MAX {
+            let memory = period_memory(windows, record.due_ms, now_ms);
+            if memory / usize::from(share_count) >= usage.memory_cap {
+                return false;
+            }
+        }
+
+        let window = windows.get(&(record.due_ms / WINDOW_MS));
+        let used_bytes = window.map_or(0, |window| window.bytes);
         let is_only_user = usage.windows_by_user.len() == 1;
-        is_only_user || used_bytes.unwrap_or(0) < share_count * usage.bytes_per_window
+        is_only_user || used_bytes < u64::from(share_count) * usage.bytes_per_window
     }
 
     /// Counts a record that `user` has stored, and forgets the user's windows that have passed.
@@ -106,8 +155,9 @@ impl TimerShares {
             oldest.remove();
         }
 
-        let counted_bytes = MIN_MESSAGE_BYTES.max(record.bytes as u64);
-        *windows.entry(record.due_ms / WINDOW_MS).or_default() += counted_bytes;
+        let window = windows.entry(record.due_ms / WINDOW_MS).or_default();
+        window.bytes += MIN_MESSAGE_BYTES.max(record.bytes as u64);
+        window.message_count += 1;
         if windows.len() > MAX_WINDOWS {
             windows.pop_last();
         }

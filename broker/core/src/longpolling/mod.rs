@@ -50,7 +50,8 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 pub use self::pops::{SuspendedPopCriteria, SuspendedPopGuard};
-use self::slots::{PollSlot, PollSlots};
+pub use self::slots::PollSlot;
+use self::slots::PollSlots;
 use self::timeouts::PopTimeoutCalendar;
 pub use self::woken::{WokenPullDrain, WokenPullQueue, WokenPulls};
 use crate::filter::SubscriptionFilter;
@@ -266,6 +267,17 @@ impl PullRequestHoldService {
     /// Whether no pull is waiting.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
+    }
+
+    /// Counts a pull that waits for a quota as a waiting pull. Returns `None` if there is no room,
+    /// by the same limits as in [`Self::hold`].
+    pub fn take_pull_slot(
+        &self,
+        user: Option<&Arc<str>>,
+        max_pulls: usize,
+        user_cap: usize,
+    ) -> Option<PollSlot> {
+        self.table.lock().slots.take(user, max_pulls, user_cap)
     }
 
     /// Suspends a pull until a matching message arrives or `deadline` passes. Returns `None` if the

@@ -233,6 +233,13 @@ impl Drop for SuspendedPopGuard<'_> {
 }
 
 impl PullRequestHoldService {
+    /// Counts a pop that waits for a quota as a waiting pop. Returns `None` if too many pops are
+    /// waiting in total, or if `user` has used up its share, which is at most `user_cap`.
+    pub fn take_pop_slot(&self, user: Option<&Arc<str>>, user_cap: usize) -> Option<PollSlot> {
+        let mut table = self.pops.0.lock();
+        table.slots.take(user, MAX_POPS_TOTAL, user_cap)
+    }
+
     /// Registers a pop request that will wait for messages. Returns `None` if too many pops are
     /// already waiting, in the group or in total. Also returns `None` if the request's user has
     /// used up its share of the total. That share is at most `user_cap`.

@@ -19,7 +19,7 @@ pub(super) struct PollSlots {
 
 /// Counts a poll until this value is dropped.
 #[derive(Debug)]
-pub(super) struct PollSlot {
+pub struct PollSlot {
     _total: Arc<()>,
     _user: Option<Arc<()>>,
 }

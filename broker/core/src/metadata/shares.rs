@@ -492,13 +492,15 @@ mod tests {
             registration_bytes,
             subscription_bytes,
             queue_lock_bytes,
+            timer_bytes,
         } = UserCaps::new(&BrokerConfig::default(), Some(GIB));
 
         // Only a master has waiting pops, and only the other members have links to the master.
         let link_bytes = connections as u64 * MASTER_LINK_BYTES;
         assert!(link_bytes <= waiting_pops as u64 * fair_share::WAITING_POPS.entry_bytes);
 
-        let mut total_bytes = (registration_bytes + subscription_bytes + queue_lock_bytes) as u64;
+        let mut total_bytes =
+            (registration_bytes + subscription_bytes + queue_lock_bytes + timer_bytes) as u64;
         for (count, part) in [
             (connections + MAX_UNIDENTIFIED, fair_share::CONNECTIONS),
             (waiting_pulls, fair_share::WAITING_PULLS),
@@ -555,6 +557,6 @@ mod tests {
             capped_bytes_of_one_user(),
             table_bytes_of_one_user(),
         ];
-        assert!(bytes.iter().sum::<u64>() <= 850 << 20, "{bytes:?}");
+        assert!(bytes.iter().sum::<u64>() <= 898 << 20, "{bytes:?}");
     }
 }

@@ -47,7 +47,15 @@ async fn routes_list_each_broker_with_its_own_grpc_port() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_broker_behind_a_published_port_can_advertise_the_endpoint_of_the_request() {
-    for (is_set, addresses, is_used) in [(true, 1, true), (true, 2, false), (false, 1, false)] {
+    let longest_host = "h".repeat(255);
+    let invalid_host = "h".repeat(256);
+    for (is_set, host, addresses, is_used) in [
+        (true, "mq.example.org", 1, true),
+        (true, "mq.example.org", 2, false),
+        (false, "mq.example.org", 1, false),
+        (true, &longest_host, 1, true),
+        (true, &invalid_host, 1, false),
+    ] {
         let port = free_port();
         let rig = TestBroker::start_with(|config| {
             config.grpc_server_port = port;
@@ -60,7 +68,7 @@ async fn a_broker_behind_a_published_port_can_advertise_the_endpoint_of_the_requ
             scheme: scheme::DOMAIN_NAME,
             addresses: vec![
                 Address {
-                    host: "mq.example.org".to_owned(),
+                    host: host.to_owned(),
                     port: 30_005
                 };
                 addresses

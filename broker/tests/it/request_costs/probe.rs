@@ -67,6 +67,13 @@ impl Probe {
         self.store.set(Arc::downgrade(store)).unwrap();
     }
 
+    /// Returns the units of `work`, which runs on a thread that this probe measures.
+    pub(super) fn units_of(&self, work: impl FnOnce()) -> usize {
+        let earlier_units = self.read(Section::BlockInPlace);
+        work();
+        self.read(Section::BlockInPlace) - earlier_units
+    }
+
     /// Returns the readings since the previous call.
     pub(super) fn take_readings(&self) -> Readings {
         std::mem::take(&mut self.readings.lock().unwrap())

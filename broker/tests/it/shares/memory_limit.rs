@@ -3,11 +3,14 @@
 use broker::BrokerSettings;
 use broker_core::fair_share::UserCaps;
 use broker_core::pop::batch_limit::PopBatchCounts;
-use futures::future::join_all;
+use futures::future::{join_all, select_all};
+use protocol::quota::QuotaKind;
 use protocol::response_code::{POLLING_FULL, PULL_NOT_FOUND};
+use store::{Clock, SystemClock};
 
 use super::*;
 use crate::pops::pop_request;
+use crate::quotas::set_quota;
 
 /// A wait that outlasts the timeout of the client.
 const LONG_POLL_MS: u64 = 120_000;
@@ -84,6 +87,56 @@ async fn one_user_cannot_use_up_the_memory_with_waiting_polls() {
         biased;
         responses = join_all(calls) => panic!("the polls have ended: {responses:?}"),
         () = exceed_caps => {}
+    }
+    rig.broker.shutdown().await;
+}
+
+#[apply(simulated_test!)]
+async fn polls_that_wait_for_a_quota_count_toward_the_users_waiting_polls() {
+    let (rig, caps) = start_with_little_memory().await;
+    let root = admin(&rig.broker, "root", "first");
+    let limits = [(QuotaKind::BytesOut, 1_000)];
+    set_quota(&root, "noisy", &limits).await.unwrap();
+
+    // One message uses up the quota of the next 20 s.
+    let noisy = rig.client("noisy");
+    let send = send_request("T", 0, 1, "", &[7; 20_000]);
+    assert_eq!(noisy.call(send).await.code, SUCCESS);
+    let pull = pull_request("G", "T", 0, 0, "*", LONG_POLL_MS);
+    assert_eq!(noisy.call(pull.clone()).await.code, SUCCESS);
+
+    let pop = pop_request("P", "T", "1", &LONG_POLL_MS.to_string());
+    for (poll, cap, refusal) in [
+        (pull, caps.waiting_pulls, SYSTEM_BUSY),
+        (pop, caps.waiting_pops, POLLING_FULL),
+    ] {
+        let calls = (0..=cap).map(|_| Box::pin(noisy.call(poll.clone())));
+        let (first_response, index, _) = select_all(calls).await;
+        assert_eq!((first_response.code, index), (refusal, cap));
+    }
+    rig.broker.shutdown().await;
+}
+
+#[apply(simulated_test!)]
+async fn the_memory_limit_caps_the_timer_messages_of_a_sole_user() {
+    let (rig, _) = start_with_little_memory().await;
+    let start_ms = SystemClock.now_ms();
+    let schedule = async |client: &TestClient, hours: i64| {
+        let due_ms = start_ms + hours * 3_600_000;
+        let properties = format!("TIMER_DELIVER_MS\u{1}{due_ms}\u{2}");
+        let send = send_request("T", 0, 1, &properties, b"x");
+        client.call(send).await.code
+    };
+
+    // The share is 1,024 messages for each MiB of the memory limit.
+    let noisy = rig.client("noisy");
+    for _ in 0..3 * 1_024 {
+        assert_eq!(schedule(&noisy, 1).await, SUCCESS);
+    }
+    assert_eq!(schedule(&noisy, 1).await, SYSTEM_BUSY);
+    assert_eq!(schedule(&noisy, 2).await, SUCCESS);
+    for user in ["quiet", "chief"] {
+        assert_eq!(schedule(&rig.client(user), 1).await, SUCCESS);
     }
     rig.broker.shutdown().await;
 }

@@ -28,6 +28,15 @@ fn integer_and_object_keys_are_read() {
 }
 
 #[test]
+fn only_keys_that_hold_an_object_lose_their_quotes() {
+    let body = json!({r#"{"a":"\"\\"}"#: r#"{"b":1}"#, "{c": "\\", r#"{"d":1}x"#: ["{}"]});
+    assert_eq!(
+        String::from_utf8(to_vec(&body, MessageQueueJsonKeyStyle::Raw)).unwrap(),
+        r#"{{"a":"\"\\"}:"{\"b\":1}","{\"d\":1}x":["{}"],"{c":"\\"}"#
+    );
+}
+
+#[test]
 fn integer_keys_are_written_quoted_and_compact() {
     let data = BrokerData {
         broker_addrs: BTreeMap::from([(0, "a:1".to_owned())]),

@@ -25,6 +25,7 @@ const BIG_RESPONSE: usize = 64 * 1024;
 struct EchoService {
     batches: AtomicUsize,
     requests: AtomicUsize,
+    requests_in_long_turns: AtomicUsize,
     opened: AtomicUsize,
     closed: AtomicUsize,
 }
@@ -44,6 +45,10 @@ impl RemotingService for EchoService {
         out: &mut BytesMut,
     ) {
         self.requests.fetch_add(1, Ordering::Relaxed);
+        if runtime::event_loop::is_long_turn() {
+            self.requests_in_long_turns.fetch_add(1, Ordering::Relaxed);
+        }
+
         let answer = |body: Bytes| {
             RemotingCommand::response(response_code::SUCCESS)
                 .with_body(body)
@@ -236,6 +241,57 @@ async fn many_busy_connections_of_one_user_or_of_strangers_delay_another_user_on
 
         for peer in &mut busy_peers {
             assert!(read_frame(peer).await.is_response());
+        }
+    }
+}
+
+#[tokio::test]
+async fn only_the_expensive_requests_of_a_limited_share_are_served_in_long_turns() {
+    let large_text = "x".repeat(LONG_TURN_BYTES + 1);
+    let batch = |message_count: usize, body: &[u8]| {
+        let message = protocol::message::BatchMessage {
+            flag: 0,
+            body,
+            properties: &[b'p'; 128],
+        };
+        let mut encoded = Vec::new();
+        for _ in 0..message_count {
+            protocol::message::push_batch_message(&mut encoded, &message).unwrap();
+        }
+        request(protocol::request_code::SEND_MESSAGE, 1, &encoded)
+    };
+    let requests = [
+        (request(BIG, 1, b"small"), false),
+        (request(BIG, 1, large_text.as_bytes()), true),
+        (request(BIG, 1, b"").with_ext("name", &large_text), true),
+        (request(ECHO, 1, large_text.as_bytes()), false),
+        (batch(2, large_text.as_bytes()), false),
+        (batch(LONG_TURN_BYTES / 128, b"body"), true),
+    ];
+
+    let config = ServerConfig {
+        requires_authentication: true,
+        ..ServerConfig::default()
+    };
+    for share in [TimeShare::unique(), TimeShare::UNLIMITED] {
+        let (mut peer, io) = duplex(1 << 20);
+        let address = SocketAddr::from(([127, 0, 0, 1], 1));
+        let connection = Connection::new(address, address, &config, Arc::default(), None);
+        let time_share = TimeShareCell::new(share);
+        connection.set_time_share_cell(time_share.clone());
+
+        let service = Arc::new(EchoService::default());
+        let task_service = Arc::clone(&service);
+        let task_config = config.clone();
+        let task = async move { run(&connection, io, &task_config, &*task_service).await };
+        tokio::spawn(config.event_loop.run(time_share, task));
+
+        for (index, (command, is_expensive)) in requests.iter().enumerate() {
+            peer.write_all(&command.to_frame()).await.unwrap();
+            assert!(read_frame(&mut peer).await.is_response());
+            let count = service.requests_in_long_turns.swap(0, Ordering::Relaxed);
+            let expects_long_turn = *is_expensive && share != TimeShare::UNLIMITED;
+            assert_eq!(count, usize::from(expects_long_turn), "request {index}");
         }
     }
 }
@@ -889,6 +945,40 @@ fn an_oversized_response_is_replaced_by_an_error() {
     let read = RemotingCommand::decode(&frame[4..]).unwrap();
     assert_eq!((read.code, read.opaque), (1, request.opaque));
     assert!(read.remark.unwrap().contains("a frame can have only"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn notices_for_a_congested_peer_are_merged_limited_and_sent_later() {
+    const NOTICE: i32 = 40;
+    let config = ServerConfig {
+        outbox_backpressure_bytes: SMALL_BYTES,
+        ..ServerConfig::default()
+    };
+    let mut rig = rig(config, 1 << 10);
+    let notice = |number: usize| {
+        RemotingCommand::request(NOTICE).with_ext("consumerGroup", format!("{number:04}"))
+    };
+    let mut sent_notice = notice(0).oneway();
+    sent_notice.opaque = 0;
+    let kept_count = MAX_POSTPONED_NOTICE_BYTES / sent_notice.to_frame().len();
+
+    rig.connection.send(&request(BIG, 1, &[0; BIG_RESPONSE]));
+    let unsent_bytes = rig.connection.unsent_bytes();
+    for number in 0..kept_count + 10 {
+        rig.connection.notify(notice(number));
+        rig.connection.notify(notice(0));
+    }
+    assert_eq!(rig.connection.unsent_bytes(), unsent_bytes);
+
+    assert_eq!(read_frame(&mut rig.peer).await.code, BIG);
+    for number in 0..kept_count {
+        let received = read_frame(&mut rig.peer).await;
+        assert!(received.is_oneway());
+        assert_eq!(received.ext_fields, notice(number).ext_fields);
+    }
+    rig.connection.notify(notice(9_999));
+    let received = read_frame(&mut rig.peer).await;
+    assert_eq!(received.ext("consumerGroup"), Some("9999"));
 }
 
 #[tokio::test]

@@ -1,8 +1,12 @@
-//! Limits how long a connection handles frames before other connections get their turn.
+//! Limits how long a connection handles frames before other connections get their turn,
+//! and finds the frames that are too expensive for a time slice.
 
 use std::time::Duration;
 
-use protocol::request_code::{SEND_MESSAGE, SEND_MESSAGE_V2};
+use protocol::message::batch_messages;
+use protocol::request_code::{
+    SEND_BATCH_MESSAGE, SEND_MESSAGE, SEND_MESSAGE_V2, SEND_REPLY_MESSAGE, SEND_REPLY_MESSAGE_V2,
+};
 use tokio::time::Instant;
 
 /// How long a connection may handle frames without a pause.
@@ -10,6 +14,30 @@ pub(super) const TIME_SLICE: Duration = Duration::from_millis(2);
 /// A request that sends a single message is so cheap that the clock is read only once for this many
 /// of them.
 const SENDS_PER_CLOCK_READ: u32 = 16;
+/// A frame needs a long turn on the event loop if more than this many bytes of its header or of its
+/// body have to be decoded.
+pub(super) const LONG_TURN_BYTES: usize = 128 << 10;
+/// The bytes that a message takes in a batch, apart from its body and its properties.
+const BATCH_MESSAGE_BYTES: usize = 22;
+
+/// Whether more than [`LONG_TURN_BYTES`] of a request's body have to be decoded. The bodies of
+/// messages do not count, because they are only copied.
+#[cold]
+pub(super) fn is_expensive_body(code: i32, body: &[u8]) -> bool {
+    match code {
+        // A header field can turn any send request into a batch. The body of a single message
+        // hardly ever looks like a batch, and it does no harm if it does.
+        SEND_MESSAGE | SEND_MESSAGE_V2 | SEND_BATCH_MESSAGE => {
+            let mut decoded_bytes = 0;
+            batch_messages(body).flatten().any(|message| {
+                decoded_bytes += BATCH_MESSAGE_BYTES + message.properties.len();
+                decoded_bytes > LONG_TURN_BYTES
+            })
+        }
+        SEND_REPLY_MESSAGE | SEND_REPLY_MESSAGE_V2 => false,
+        _ => body.len() > LONG_TURN_BYTES,
+    }
+}
 
 /// The time for which a connection's task has been running since it last waited. The default value
 /// is a slice that has not begun.
@@ -27,6 +55,11 @@ impl TimeSlice {
     #[inline]
     pub(super) fn is_over(&self) -> bool {
         self.is_over
+    }
+
+    /// Ends the slice before its time.
+    pub(super) fn end(&mut self) {
+        self.is_over = true;
     }
 
     /// Reports the current time. The first call begins the slice.

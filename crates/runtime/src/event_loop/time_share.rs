@@ -11,9 +11,12 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::task::Poll;
 use std::time::Duration;
+
+use crate::context::{IS_DRIVING, IS_LONG_TURN};
 
 /// How long the tasks of one share may run in one round.
 pub(super) const TIME_PER_ROUND: Duration = Duration::from_millis(5);
@@ -43,24 +46,72 @@ impl TimeShare {
 /// Holds the share of a task, which changes when the task's peer authenticates. Clones refer to the
 /// same value.
 #[derive(Clone, Debug)]
-pub struct TimeShareCell(Arc<AtomicU64>);
+pub struct TimeShareCell(Arc<TaskShare>);
+
+#[derive(Debug)]
+struct TaskShare {
+    id: AtomicU64,
+    /// Whether the task's next poll must be a long turn.
+    wants_long_turn: AtomicBool,
+}
 
 impl TimeShareCell {
     /// Creates a cell that holds `share`.
     pub fn new(share: TimeShare) -> Self {
-        Self(Arc::new(AtomicU64::new(share.0)))
+        Self(Arc::new(TaskShare {
+            id: AtomicU64::new(share.0),
+            wants_long_turn: AtomicBool::new(false),
+        }))
     }
 
     /// The share to which the task's next poll is charged.
     #[inline]
     pub fn get(&self) -> TimeShare {
-        TimeShare(self.0.load(Relaxed))
+        TimeShare(self.0.id.load(Relaxed))
     }
 
     /// Charges the task's later polls to `share`.
     #[inline]
     pub fn set(&self, share: TimeShare) {
-        self.0.store(share.0, Relaxed);
+        self.0.id.store(share.0, Relaxed);
+    }
+
+    /// Returns whether the task may begin expensive work now. If not, the task must wake itself and
+    /// yield. Its next poll is then a *long turn*, which holds up no other task. A task whose share
+    /// is unlimited never has to wait.
+    ///
+    /// Only the task to which this cell belongs may call this method.
+    #[cold]
+    pub fn try_long_turn(&self) -> bool {
+        if IS_LONG_TURN.get() || !IS_DRIVING.get() || self.get() == TimeShare::UNLIMITED {
+            return true;
+        }
+        self.request_long_turn();
+        false
+    }
+
+    /// Makes the task's next poll a long turn.
+    pub(super) fn request_long_turn(&self) {
+        self.0.wants_long_turn.store(true, Relaxed);
+    }
+
+    /// Waits until [`Self::try_long_turn`] succeeds.
+    pub async fn long_turn(&self) {
+        std::future::poll_fn(|cx| {
+            if self.try_long_turn() {
+                return Poll::Ready(());
+            }
+            cx.waker().wake_by_ref();
+            Poll::Pending
+        })
+        .await;
+    }
+
+    /// Returns whether the task has asked for a long turn since the previous call.
+    #[inline]
+    pub(super) fn take_long_turn_request(&self) -> bool {
+        let wants_long_turn = &self.0.wants_long_turn;
+        wants_long_turn.load(Relaxed) && wants_long_turn.swap(false, Relaxed)
     }
 }
 

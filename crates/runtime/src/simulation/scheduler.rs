@@ -155,12 +155,14 @@ impl TaskContext {
         self.suspensions.update(|count| count + 1);
         let may_block = crate::context::MAY_BLOCK.replace(true);
         let is_driving = crate::context::IS_DRIVING.replace(false);
+        let is_long_turn = crate::context::IS_LONG_TURN.replace(false);
         // SAFETY: this task context is reachable only from the body of its own coroutine, either
         // directly or through `CURRENT` while that body runs. The body sets the `yielder` pointer
         // before doing anything else, and the yielder outlives the body.
         unsafe { &*self.yielder.get() }.suspend(progress);
         crate::context::MAY_BLOCK.set(may_block);
         crate::context::IS_DRIVING.set(is_driving);
+        crate::context::IS_LONG_TURN.set(is_long_turn);
     }
 
     /// Polls `future`, and waits for a wake-up if it is pending.
