@@ -1033,6 +1033,10 @@ fn the_only_complete_log_is_copied_from_a_full_disk() {
         let master = history.master(0);
         let slave = ServerId::Broker(0, 1 - master.ordinal());
         let loss = [EmptyVolume, PowerCut, PowerCut][seed as usize % 3](master);
+
+        // The former master can get its role back before the full slave has logged any state. It
+        // then records a fork, as after any power cut.
+        history.cluster.ledger.lock().expectations.may_fork = true;
         for fault in [
             IdleMs(15_000),
             FillDisk(slave, 100),

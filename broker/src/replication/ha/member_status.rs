@@ -20,7 +20,9 @@ pub(crate) fn member_status(broker: &BrokerState) -> Option<ReplicaFailoverStatu
 
     // A member that neither leads nor follows reports the reason. If several reasons apply, it
     // reports the first of these: the controller is unreachable, the controller names a problem,
-    // the link to the master is down, the log awaits a repair.
+    // the link to the master is down, the log awaits a repair. Any corrupted range counts, because a
+    // member that is becoming master may only now have found a corrupted state record.
+    let has_corruption = || !broker.store.corruption_report().awaiting_repair.is_empty();
     let leads_or_follows = match role {
         ReplicaRole::Master => true,
         ReplicaRole::Slave => report.activity == ReplicaActivityInEpoch::Following,
@@ -38,12 +40,7 @@ pub(crate) fn member_status(broker: &BrokerState) -> Option<ReplicaFailoverStatu
         controller_error
             .or_else(|| member.problem().map(str::to_owned))
             .or(link_problem)
-            .or_else(|| {
-                broker
-                    .state_log
-                    .awaits_repair()
-                    .then(|| AWAITS_REPAIR.to_owned())
-            })
+            .or_else(|| has_corruption().then(|| AWAITS_REPAIR.to_owned()))
             .unwrap_or_else(|| "the group is changing its master".to_owned())
     });
 
