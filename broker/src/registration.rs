@@ -146,6 +146,11 @@ struct NameServer {
     is_registration_in_flight: bool,
     /// Whether a complete registration became due while another registration was in flight.
     must_register_again: bool,
+    /// The version of the last registration that was sent.
+    sent_version: Option<DataVersion>,
+    /// The broker's permission in the last complete registration that had a new version. A name
+    /// server ignores the topics of any other complete registration.
+    routed_permission: Option<i32>,
     /// Topics that changed while a registration was in flight.
     changed_topics: BTreeSet<String>,
     /// The sequence number of the last topic change that this name server has received.
@@ -157,6 +162,22 @@ struct NameServer {
 }
 
 impl NameServer {
+    /// Records that `registration` is about to be sent.
+    fn begin_registration(&mut self, registration: &Registration) {
+        self.is_registration_in_flight = true;
+        let previous_version = self.sent_version.replace(registration.version);
+        if registration.has_all_topics && previous_version != Some(registration.version) {
+            self.routed_permission = Some(registration.broker_permission);
+        }
+    }
+
+    /// Whether the broker's permission has changed, so that all topics must be registered. If
+    /// `registration` with only some topics came first, it would use up the new version, and the
+    /// name server would keep the old permission for the other topics.
+    fn needs_all_topics(&self, registration: &Registration) -> bool {
+        self.routed_permission != Some(registration.broker_permission)
+    }
+
     fn new(configured_address: String, now: Instant) -> Self {
         Self {
             configured_address,
@@ -166,6 +187,8 @@ impl NameServer {
             next_registration_at: now,
             is_registration_in_flight: false,
             must_register_again: false,
+            sent_version: None,
+            routed_permission: None,
             changed_topics: BTreeSet::new(),
             registered_topic_change_seq: 0,
             registered_broker_id: -1,
@@ -734,7 +757,7 @@ impl RegistrationWorker {
             if !is_due(server) {
                 continue;
             }
-            server.is_registration_in_flight = true;
+            server.begin_registration(&registration);
             server.changed_topics.clear();
 
             // A name server that knows this broker may already have the current topic table. In two
@@ -814,8 +837,10 @@ impl RegistrationWorker {
         for (&address, server) in &mut self.servers {
             if server.is_registration_in_flight {
                 server.changed_topics.extend(topics.iter().cloned());
+            } else if server.is_registered() && server.needs_all_topics(&registration) {
+                server.next_registration_at = Instant::now();
             } else if server.is_registered() {
-                server.is_registration_in_flight = true;
+                server.begin_registration(&registration);
                 let call = registration.clone().send(
                     self.client.clone(),
                     address,
@@ -853,12 +878,15 @@ impl RegistrationWorker {
         // been deleted meanwhile. Also do so if this broker has just stopped being master. Such a
         // broker must not register before the new master has, and a scheduled registration waits
         // for that.
-        if registration.topics.is_empty() || is_former_master {
+        if registration.topics.is_empty()
+            || is_former_master
+            || server.needs_all_topics(&registration)
+        {
             server.next_registration_at = Instant::now();
             return;
         }
 
-        server.is_registration_in_flight = true;
+        server.begin_registration(&registration);
         let call = registration.send(
             self.client.clone(),
             address,
