@@ -1926,10 +1926,8 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
             return Ok(FrameOutcome::Handled { frame_len });
         }
 
-        if body.len() > LONG_TURN_BYTES
-            && is_expensive_body(header.code, body)
-            && !self.connection.try_long_turn()
-        {
+        let header_len = frame_len - body.len();
+        if is_expensive_body(header.code, header_len, body) && !self.connection.try_long_turn() {
             return Ok(FrameOutcome::NeedsLongTurn);
         }
 

@@ -248,6 +248,7 @@ async fn many_busy_connections_of_one_user_or_of_strangers_delay_another_user_on
 #[tokio::test]
 async fn only_the_expensive_requests_of_a_limited_share_are_served_in_long_turns() {
     let large_text = "x".repeat(LONG_TURN_BYTES + 1);
+    let properties = "p".repeat(LONG_TURN_BYTES / 32);
     let batch = |message_count: usize, body: &[u8]| {
         let message = protocol::message::BatchMessage {
             flag: 0,
@@ -267,6 +268,8 @@ async fn only_the_expensive_requests_of_a_limited_share_are_served_in_long_turns
         (request(ECHO, 1, large_text.as_bytes()), false),
         (batch(2, large_text.as_bytes()), false),
         (batch(LONG_TURN_BYTES / 128, b"body"), true),
+        (batch(2, b"body").with_ext("properties", &properties), false),
+        (batch(64, b"body").with_ext("properties", &properties), true),
     ];
 
     let config = ServerConfig {

@@ -19,18 +19,31 @@ const SENDS_PER_CLOCK_READ: u32 = 16;
 pub(super) const LONG_TURN_BYTES: usize = 128 << 10;
 /// The bytes that a message takes in a batch, apart from its body and its properties.
 const BATCH_MESSAGE_BYTES: usize = 22;
+/// The size of a send request's header without the properties of its messages.
+const PLAIN_HEADER_BYTES: usize = 400;
 
 /// Whether more than [`LONG_TURN_BYTES`] of a request's body have to be decoded. The bodies of
-/// messages do not count, because they are only copied.
+/// messages do not count, because they are only copied. Each message of a batch inherits the
+/// properties in the header, so these count once for each message.
+#[inline]
+pub(super) fn is_expensive_body(code: i32, header_len: usize, body: &[u8]) -> bool {
+    let inherited_bytes = header_len.saturating_sub(PLAIN_HEADER_BYTES);
+    let max_message_count = body.len() / BATCH_MESSAGE_BYTES;
+    let max_decoded_bytes = inherited_bytes
+        .saturating_mul(max_message_count)
+        .saturating_add(body.len());
+    max_decoded_bytes > LONG_TURN_BYTES && exceeds_long_turn_bytes(code, inherited_bytes, body)
+}
+
 #[cold]
-pub(super) fn is_expensive_body(code: i32, body: &[u8]) -> bool {
+fn exceeds_long_turn_bytes(code: i32, inherited_bytes: usize, body: &[u8]) -> bool {
     match code {
         // A header field can turn any send request into a batch. The body of a single message
         // hardly ever looks like a batch, and it does no harm if it does.
         SEND_MESSAGE | SEND_MESSAGE_V2 | SEND_BATCH_MESSAGE => {
             let mut decoded_bytes = 0;
             batch_messages(body).flatten().any(|message| {
-                decoded_bytes += BATCH_MESSAGE_BYTES + message.properties.len();
+                decoded_bytes += BATCH_MESSAGE_BYTES + message.properties.len() + inherited_bytes;
                 decoded_bytes > LONG_TURN_BYTES
             })
         }
