@@ -370,8 +370,18 @@ pub type LogDeletionGuard = Box<dyn Fn(Range<u64>) -> bool + Send + Sync>;
 
 /// The lock on `<root>/lock`, which keeps out other brokers, including Apache's.
 pub(crate) struct StoreDirLock {
-    /// The locked files. Each lock lasts as long as its file is open.
+    /// The locked files.
     files: Vec<File>,
+}
+
+impl Drop for StoreDirLock {
+    /// Closing the files would not be enough. A child process that is being spawned shares them
+    /// until its `exec`, and would keep the store from being opened again.
+    fn drop(&mut self) {
+        for file in &self.files {
+            let _ = file.unlock();
+        }
+    }
 }
 
 impl StoreDirLock {

@@ -129,7 +129,7 @@ pub(super) fn open(
     let state_bytes = read_file(&state_path)?;
     let (contents, stored_state) = match verify_files(log_bytes, state_bytes) {
         Ok(files) => files,
-        Err(name) => {
+        Err(CorruptedFile { name }) => {
             tracing::error!(
                 "{} is corrupted or missing. This controller sets its files aside, and gets the state again from the other name servers or from the brokers",
                 directory.join(name).display()
@@ -176,21 +176,30 @@ fn read_file(path: &Path) -> io::Result<Option<Vec<u8>>> {
     })
 }
 
-/// Decodes the log file and the hard state file, each of which may be missing. The error is the
-/// name of a file that is corrupted or lost.
+/// A file of the controller that is corrupted or lost.
+struct CorruptedFile {
+    name: &'static str,
+}
+
+/// Decodes the log file and the hard state file, each of which may be missing.
 fn verify_files(
     log_bytes: Option<Vec<u8>>,
     state_bytes: Option<Vec<u8>>,
-) -> Result<(RaftLogFileContents, Option<HardState>), &'static str> {
+) -> Result<(RaftLogFileContents, Option<HardState>), CorruptedFile> {
+    const BAD_LOG: CorruptedFile = CorruptedFile { name: LOG_FILE };
+    const BAD_STATE: CorruptedFile = CorruptedFile {
+        name: HARD_STATE_FILE,
+    };
+
     // The log file is created before the hard state file, and gets its first entry after that.
     let contents = match log_bytes {
-        Some(bytes) => RaftLogFileContents::decode(&bytes).ok_or(LOG_FILE)?,
-        None if state_bytes.is_some() => return Err(LOG_FILE),
+        Some(bytes) => RaftLogFileContents::decode(&bytes).ok_or(BAD_LOG)?,
+        None if state_bytes.is_some() => return Err(BAD_LOG),
         None => RaftLogFileContents::default(),
     };
     let state = match state_bytes {
-        Some(bytes) => Some(HardState::decode(&bytes).ok_or(HARD_STATE_FILE)?),
-        None if contents.has_had_entries() => return Err(HARD_STATE_FILE),
+        Some(bytes) => Some(HardState::decode(&bytes).ok_or(BAD_STATE)?),
+        None if contents.has_had_entries() => return Err(BAD_STATE),
         None => None,
     };
     Ok((contents, state))

@@ -53,7 +53,7 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     ),
     (
         "store/src/commit_log/segment.rs",
-        "overwrite placeholder_segment",
+        "overwrite placeholder_segment recreate",
     ),
     ("store/src/consume_queue/queue_table.rs", "read"),
     ("store/src/fs/private_dir.rs", "ensure_private_dir"),

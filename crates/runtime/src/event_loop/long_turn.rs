@@ -1,8 +1,8 @@
 //! Keeps the expensive requests of some users from delaying the requests of others.
 //!
 //! A poll cannot be interrupted. So a task with a limited [`TimeShare`] asks for a *long turn*
-//! before it begins expensive work ([`TimeShareCell::try_long_turn`]), and the task's next poll is
-//! that turn. Long turns follow these rules:
+//! before it begins expensive work ([`try_long_turn`](super::TimeShareCell::try_long_turn)), and
+//! the task's next poll is that turn. Long turns follow these rules:
 //!
 //! - A share has one long turn at a time, and the waiting shares are served in rotation.
 //! - Long turns never occupy the last driver.
