@@ -22,6 +22,10 @@ const MAX_DEPTH: usize = 64;
 /// The maximum number of distinct properties in an expression. The limit is needed because each
 /// message is searched for all of these properties.
 const MAX_NAMES: usize = 256;
+/// The maximum number of steps that an expression may take for each byte of a message's properties.
+/// An evaluation cannot be interrupted. With the longest properties, it then takes about as many
+/// steps as the store allows for a whole read.
+const MAX_STEPS_PER_BYTE: usize = 2_048;
 
 /// Why a text is not a valid expression.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -35,6 +39,11 @@ pub enum SqlSyntaxError {
     /// The expression names more than `MAX_NAMES` properties.
     #[error("the expression names more than {MAX_NAMES} properties")]
     TooManyNames,
+    /// An evaluation could take more than `MAX_STEPS_PER_BYTE` for each byte of the properties.
+    #[error(
+        "the expression could read each byte of a message's properties {0} times, more than {MAX_STEPS_PER_BYTE}: use IN, fewer conditions or shorter LIKE patterns"
+    )]
+    TooExpensive(usize),
     /// The grammar does not allow this token at this position.
     #[error("expected {expected} at character {at}, found {found}")]
     Unexpected {
@@ -145,9 +154,14 @@ pub(super) fn parse(text: &str) -> SqlParseResult<SqlExpression> {
         Some(parser.token_text())
     };
 
+    let names = &parser.property_names;
+    let cost = root.cost(names.len());
+    if cost.steps_per_byte > MAX_STEPS_PER_BYTE {
+        return Err(SqlSyntaxError::TooExpensive(cost.steps_per_byte));
+    }
+
     // Build a finder for each property that the filter mentions, and estimate the memory that the
     // finders use.
-    let names = &parser.property_names;
     let property_finders = names
         .iter()
         .map(|name| MessagePropertyFinder::new(name))
@@ -157,7 +171,7 @@ pub(super) fn parse(text: &str) -> SqlParseResult<SqlExpression> {
         .map(|name| size_of::<MessagePropertyFinder>() + ALLOCATION_BYTES + name.len())
         .sum();
     Ok(SqlExpression {
-        cost: root.cost(names.len()),
+        cost,
         root,
         property_finders,
         properties_bytes,

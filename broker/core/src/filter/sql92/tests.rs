@@ -161,6 +161,21 @@ fn the_cost_counts_every_pass_over_the_properties() {
 }
 
 #[test]
+fn an_expression_that_reads_the_properties_too_often_is_refused() {
+    let parse = |term: &str, count| SqlExpression::parse(&vec![term; count].join(" OR "));
+
+    // The lookup of the property accounts for two passes.
+    assert!(parse("a > 1", 2_046).is_ok());
+    assert_eq!(
+        parse("a > 1", 2_047).unwrap_err(),
+        SqlSyntaxError::TooExpensive(2_049)
+    );
+
+    // A comparison with a text reads no more than that text.
+    assert!(parse("a = 'x'", 5_000).is_ok());
+}
+
+#[test]
 fn an_error_says_what_is_wrong_and_where() {
     for (text, message) in [
         (
