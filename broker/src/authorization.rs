@@ -787,7 +787,8 @@ impl Principal {
         let Ok(phy_offset) = u64::try_from(position) else {
             return Ok(None);
         };
-        let Some(bytes) = broker.store.record_at(phy_offset)? else {
+        let store = &broker.store;
+        let Some(bytes) = store.read_after_repair(|| store.record_at(phy_offset))? else {
             return Ok(None);
         };
         let Ok(record) = MessageRecordView::parse(&bytes) else {

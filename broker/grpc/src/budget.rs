@@ -42,7 +42,7 @@ pub(crate) const CONNECTION_WINDOW: u32 = 4 << 20;
 const MAX_WAITING_CALLS: u32 = CONNECTION_WINDOW / CALL_WINDOW / 4 * 3;
 /// A request whose decoded form is larger than this needs a long turn on the event loop. That is
 /// the size of about a thousand messages, not counting their bodies.
-const LONG_TURN_BYTES: usize = 2 << 20;
+pub(crate) const LONG_TURN_BYTES: usize = 2 << 20;
 /// Interval in which the progress of a peer is checked.
 pub(crate) const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 /// A long message is handed to HTTP/2 in slices of this size. HTTP/2 asks for the next slice only
@@ -197,6 +197,24 @@ impl ConnectionBudget {
             task_share.long_turn().await;
         }
         Some(memory)
+    }
+
+    /// Runs `serving`, which serves a decoded request in the connection's task. If the request is
+    /// expensive, each poll of `serving` is a long turn. A call can wait at many points, for example
+    /// for a master or a quota, and its expensive work may follow any of them.
+    #[inline]
+    pub(crate) fn serve<F: Future + Unpin>(
+        &self,
+        is_expensive: bool,
+        mut serving: F,
+    ) -> impl Future<Output = F::Output> {
+        std::future::poll_fn(move |cx| {
+            if is_expensive && !self.time_share.try_long_turn() {
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
+            }
+            Pin::new(&mut serving).poll(cx)
+        })
     }
 
     /// Whether unread responses hold so much memory that no long response may be added.

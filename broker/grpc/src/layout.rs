@@ -14,8 +14,9 @@ use crate::message::*;
 /// they are not copied. The limit is enough for more than 10,000 messages or subscriptions.
 pub(crate) const MAX_DECODED_BYTES: usize = 40 << 20;
 
-/// What each encoded field costs in addition to its content. An empty, repeated or unknown field
-/// needs no memory, but it takes time. This charge limits the number of fields in a request.
+/// The number of bytes that each encoded field is charged in addition to its content. An empty,
+/// repeated or unknown field needs no memory, but it takes time. This charge limits the number of
+/// fields in a request.
 const FIELD_BYTES: usize = 32;
 /// A list doubles its capacity when it is full, so it can have two slots for each entry.
 const SLOTS_PER_ENTRY: usize = 2;

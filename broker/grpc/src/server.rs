@@ -399,8 +399,16 @@ async fn handle_call<S: MessagingService>(
     macro_rules! serve {
         ($($name:literal $method:ident,)*) => {
             match method {
-                "SendMessage" => GrpcResponseBody::single(&service.send_message(caller, request_stream.single().await?).await),
-                $($name => GrpcResponseBody::single(&Box::pin(service.$method(caller, request_stream.single().await?)).await),)*
+                "SendMessage" => {
+                    let request = request_stream.single().await?;
+                    let serving = pin!(service.send_message(caller, request));
+                    GrpcResponseBody::single(&budget.serve(request_stream.is_expensive, serving).await)
+                }
+                $($name => {
+                    let request = request_stream.single().await?;
+                    let serving = Box::pin(service.$method(caller, request));
+                    GrpcResponseBody::single(&budget.serve(request_stream.is_expensive, serving).await)
+                })*
                 "ReceiveMessage" => {
                     let request = request_stream.single().await?;
                     // A long poll must not hold request memory that senders may need.

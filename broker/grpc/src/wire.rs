@@ -17,7 +17,7 @@ use memory::{DecodeReservation, MemoryReservation, SMALL_BYTES, STALL_TIMEOUT, S
 use prost::Message;
 use runtime::event_loop::{EventLoop, TimeShare, TimeShareCell};
 
-use crate::budget::{AccountedBody, ConnectionBudget, REVIEW_INTERVAL};
+use crate::budget::{AccountedBody, ConnectionBudget, LONG_TURN_BYTES, REVIEW_INTERVAL};
 use crate::layout::{self, DecodeError, GrpcRequest, MAX_DECODED_BYTES};
 use crate::message::{HeartbeatResponse, Status, TelemetryCommand, shorten_explanation};
 use crate::open_calls::{CALL_BYTES, CallCharge, ChargedBody};
@@ -111,6 +111,8 @@ pub struct GrpcRequestStream {
     memory: Option<MemoryReservation>,
     /// The memory reservation for the decoded form of the latest message.
     decoded_memory: DecodeReservation,
+    /// Whether the stream has had a message that needs a long turn on the event loop.
+    pub(crate) is_expensive: bool,
     /// Size limit for one message.
     max_message_bytes: usize,
     /// The memory by which the call's headers exceed those of a stock client.
@@ -139,6 +141,7 @@ impl GrpcRequestStream {
             budget,
             memory: None,
             decoded_memory: DecodeReservation::default(),
+            is_expensive: false,
             reader_share: None,
         }
     }
@@ -220,6 +223,8 @@ impl GrpcRequestStream {
     }
 
     async fn reserve_decoded(&mut self, bytes: usize) -> Option<DecodeReservation> {
+        self.is_expensive |= bytes > LONG_TURN_BYTES;
+
         let budget = Arc::clone(&self.budget);
         let reader_share = self.reader_share.clone();
         let task_share = reader_share.as_ref().unwrap_or(&budget.time_share);

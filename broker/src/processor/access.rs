@@ -25,7 +25,7 @@ use remoting::signature::{ACCESS_KEY, RequestSignatureFields, SigningKey};
 use super::attributes;
 use super::consumption::TOPIC_LIST_SEPARATOR;
 use super::handler::RequestError;
-use super::topics::check_deletion_count;
+use super::topics::check_name_count;
 use crate::authorization::{
     AclResources, Authorizer, ClaimedCallerIdentity, ClientProtocol, PRINCIPAL_ADDRESS,
     PRINCIPAL_USER, Principal, audit, is_shared_topic, names_of, resource,
@@ -34,6 +34,8 @@ use crate::authorization::{
 /// The wildcard that stands in for a topic or group name in a permission check. It is used if a
 /// request lacks a required name, or if the request concerns all topics or groups.
 const UNNAMED: &str = "*";
+/// The audit log has this many bytes of each name. That is more than any valid name has.
+const AUDITED_NAME_BYTES: usize = 1 << 10;
 /// The ext fields that name a consumer group.
 const GROUP_FIELDS: [&str; 5] = [
     "consumerGroup",
@@ -579,7 +581,11 @@ pub(super) fn check(
         request.code,
         code::DELETE_TOPIC_IN_BROKER_LIST | code::DELETE_SUBSCRIPTION_GROUP_LIST
     ) {
-        check_deletion_count(required.resources.len())?;
+        check_name_count(required.resources.len())?;
+    } else if request.code == code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST {
+        let resources = required.resources.iter();
+        let groups = resources.filter(|resource| resource.kind == AclResourceType::Group);
+        check_name_count(groups.count())?;
     }
 
     // Requests about users and their permissions name a user instead of a resource.
@@ -595,6 +601,7 @@ pub(super) fn check(
             .filter(|resource| resource.kind != AclResourceType::Cluster)
             .map(|resource| &*resource.name)
             .chain(target_user)
+            .map(|name| &name[..name.floor_char_boundary(AUDITED_NAME_BYTES)])
             .collect();
         let subject = target_names.join(",");
         let operation = (code::name(request.code), request.code);

@@ -21,7 +21,7 @@ use super::handler::{
     ok_json, page,
 };
 use super::settings_size::check_settings_size;
-use super::topics::{DELETIONS_PER_BATCH, check_deletion_count, confirm_deletion, delete_topics};
+use super::topics::{DELETIONS_PER_BATCH, check_name_count, confirm_deletion, delete_topics};
 use super::users::check_quota_change;
 use crate::authorization::{
     AccessControlledRequest, AclResources, Authorizer, Principal, group_resource,
@@ -118,6 +118,7 @@ pub(crate) fn update_and_create_subscription_group_list(
     request: &RemotingCommand,
 ) -> RequestHandlerResult {
     let mut list: SubscriptionGroupList = body(request)?;
+    check_name_count(list.group_config_list.len())?;
     keep_last_per_name(&mut list.group_config_list, |config| {
         config.group_name.as_str()
     });
@@ -288,7 +289,7 @@ pub(crate) fn delete_subscription_group_list(
     if names.is_empty() || names.iter().any(|name| name.trim().is_empty()) {
         return Err(invalid("the list names no group, or has a blank name"));
     }
-    check_deletion_count(names.len())?;
+    check_name_count(names.len())?;
     for name in names {
         check_quota(broker, request, name, Quota::default())?;
     }

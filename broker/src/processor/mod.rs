@@ -40,13 +40,13 @@ mod transaction;
 mod unread;
 mod users;
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use ::config::broker::BrokerConfig;
 use broker_core::BrokerState;
 use broker_core::ack::PendingSendAck;
-use broker_core::metadata::topic::{Topic, TopicTable};
+use broker_core::metadata::topic::TopicTable;
 use broker_core::quota::ConnectionQuotaPermits;
 use broker_core::state::MetadataAckLevel;
 use bytes::BytesMut;
@@ -116,7 +116,10 @@ pub struct RemotingConnectionState {
     /// Whether `acks_awaiting_topic_route` or `lease_changes` has entries.
     has_deferred_responses: bool,
     /// The send responses that must also wait until the name servers know the message's topic.
-    acks_awaiting_topic_route: Vec<(PendingSendAck, Arc<Topic>)>,
+    acks_awaiting_topic_route: Vec<send_message::AckAwaitingRoute>,
+    /// The memory of such a response that did not fit into its user's share. While that response
+    /// waits, the connection's further sends are refused.
+    excess_route_wait_memory: Weak<MemoryReservation>,
     lease_changes: pop::PendingPopLeaseChanges,
     /// Whether this connection has appended messages that have not been written to the CommitLog
     /// yet. [`store::MessageStore::drive`] writes them.

@@ -9,9 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_core::BrokerState;
-use broker_core::ack::{PendingSendAck, SendAck, SendAckLevel, SendAckPayload};
+use broker_core::ack::{PendingSendAck, SendAck, SendAckPayload};
 use broker_core::metadata::topic::Topic;
 use bytes::BytesMut;
+use memory::MemoryReservation;
 use protocol::request_code;
 use protocol::response_code;
 use protocol::send::SendHeader;
@@ -37,6 +38,14 @@ use crate::send::quotas::SendNotAppendedReason;
 const VERSION_MAX_RECONSUME_TIMES: i32 = 121;
 /// The estimated memory of a task that waits until a new topic is registered.
 const WAITING_TASK_BYTES: usize = 2 << 10;
+
+/// A send response that must also wait until the name servers know the message's topic.
+pub(super) struct AckAwaitingRoute {
+    pending: PendingSendAck,
+    topic: Arc<Topic>,
+    /// The memory for the wait, if the sender is an ordinary user.
+    memory: Option<Arc<MemoryReservation>>,
+}
 
 /// Checks the message or batch of one send request, and appends it to the log. [`finish`] sends the
 /// response later.
@@ -124,6 +133,9 @@ pub(super) fn send(
                 quota_permits: &local.quota_permits,
                 throttle_mode: local.throttled_sends.mode(request.header.is_oneway()),
             })?;
+            if local.excess_route_wait_memory.strong_count() > 0 && !request.header.is_oneway() {
+                return Err(busy().into());
+            }
             appender.put(&mut local.put_buffers, &send_request)
         });
 
@@ -135,7 +147,7 @@ pub(super) fn send(
             has_created_topic = matches!(stored.topic, ResolvedTopic::Made(_));
             local.needs_commit_log_write = true;
             if !request.header.is_oneway() {
-                queue_ack(local, request, stored, ack_epoch);
+                queue_ack(broker, principal, local, request, stored, ack_epoch);
             }
         }
         // A quota delays the send. Unlike the other cases, do not put the configuration and the
@@ -193,6 +205,8 @@ fn election_hold_delay(
 /// `ack_epoch` is the epoch that was read before the append. A different epoch later means that the
 /// log may have lost the message.
 fn queue_ack(
+    broker: &BrokerState,
+    principal: &Principal,
     local: &mut RemotingConnectionState,
     request: &RemotingRequestView<'_>,
     stored: AppendedMessage<'_>,
@@ -230,11 +244,37 @@ fn queue_ack(
     if stored.was_topic_known_to_namesrv {
         local.pending_acks.push(pending);
     } else {
+        let memory = charge_route_wait(broker, principal, local, appended.records.len());
         local.has_deferred_responses = true;
-        local
-            .acks_awaiting_topic_route
-            .push((pending, Arc::clone(&stored.topic)));
+        local.acks_awaiting_topic_route.push(AckAwaitingRoute {
+            pending,
+            topic: Arc::clone(&stored.topic),
+            memory,
+        });
     }
+}
+
+/// Charges an ordinary user for a response that waits until its topic is registered. The response
+/// holds the log positions of `message_count` messages.
+///
+/// These messages are stored already, so the charge is made even if the user's share is full. The
+/// connection then accepts no sends until this wait has ended.
+#[cold]
+fn charge_route_wait(
+    broker: &BrokerState,
+    principal: &Principal,
+    local: &mut RemotingConnectionState,
+    message_count: usize,
+) -> Option<Arc<MemoryReservation>> {
+    let pool = &principal.user_memory(broker)?.decoded_requests;
+    let bytes = WAITING_TASK_BYTES + message_count * size_of::<u64>();
+    if let Some(memory) = pool.try_reserve(bytes) {
+        return Some(Arc::new(memory));
+    }
+
+    let excess_memory = Arc::new(pool.charge(bytes));
+    local.excess_route_wait_memory = Arc::downgrade(&excess_memory);
+    Some(excess_memory)
 }
 
 /// Finishes the requests that arrived in one read from the socket. Stores the changes that these
@@ -252,8 +292,8 @@ pub(super) fn finish(
 
     if std::mem::take(&mut local.has_deferred_responses) {
         let broker = &context.state;
-        for (PendingSendAck { level, ack }, topic) in local.acks_awaiting_topic_route.drain(..) {
-            respond_when_registered(broker, connection, level, ack, topic);
+        for awaiting in local.acks_awaiting_topic_route.drain(..) {
+            respond_when_registered(broker, connection, awaiting);
         }
         pop::store_lease_changes(
             broker,
@@ -274,10 +314,11 @@ pub(super) fn finish(
 fn respond_when_registered(
     broker: &Arc<BrokerState>,
     connection: &Arc<Connection>,
-    level: SendAckLevel,
-    mut response: SendAck,
-    topic: Arc<Topic>,
+    awaiting: AckAwaitingRoute,
 ) {
+    let level = awaiting.pending.level;
+    let mut response = awaiting.pending.ack;
+
     // The request is in flight during the wait, which limits the number of a connection's tasks.
     let waiting_bytes = response.request_bytes + WAITING_TASK_BYTES;
     connection.begin_waiting(waiting_bytes);
@@ -289,11 +330,12 @@ fn respond_when_registered(
         // The response must also wait until the record of the new topic is durable. That record
         // ends at the log position `topic_end`. `None` means that the record could not be appended.
         // A crash may then lose the message, so warn the producer with `FLUSH_DISK_TIMEOUT`.
-        match wait_for_new_topic(&broker, &topic).await {
+        match wait_for_new_topic(&broker, &awaiting.topic).await {
             Some(topic_end) => response.end_phy_offset = response.end_phy_offset.max(topic_end),
             None => response.response_code = response_code::FLUSH_DISK_TIMEOUT,
         }
         connection.end_waiting(waiting_bytes);
+        drop(awaiting.memory);
 
         // If the log is already as durable as `level` requires, `queue_unless_ready` hands the
         // response back, and this task sends it. Otherwise the response is queued and sent later.

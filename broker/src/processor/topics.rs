@@ -307,17 +307,16 @@ pub(crate) fn delete_topic_list(
     if list.topic_list.is_empty() {
         return Err(invalid("the list names no topic"));
     }
-    check_deletion_count(list.topic_list.len())?;
+    check_name_count(list.topic_list.len())?;
     delete_named_topics(broker, principal, request, &list.topic_list)
 }
 
 /// How many names of a list are deleted before the broker waits until their deletion is durable.
-/// The state log is locked while the queues of one such batch are removed.
 pub(super) const DELETIONS_PER_BATCH: usize = 64;
 
-/// Limits the topics or groups that one request deletes, and thus the time for which the request
-/// occupies a thread.
-pub(super) fn check_deletion_count(count: usize) -> Result<(), RequestError> {
+/// Limits the topics that one request deletes, or the groups that it deletes or updates, and thus the
+/// time for which the request occupies a thread.
+pub(super) fn check_name_count(count: usize) -> Result<(), RequestError> {
     if count > MAX_LIST_ENTRIES {
         return Err(invalid(format!(
             "the list has more than {MAX_LIST_ENTRIES} names"

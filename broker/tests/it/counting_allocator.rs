@@ -9,12 +9,18 @@ use mimalloc::MiMalloc;
 
 thread_local! {
     static ALLOCATED_BYTES: Cell<usize> = const { Cell::new(0) };
+    static FREED_BYTES: Cell<usize> = const { Cell::new(0) };
     static ALLOCATION_COUNT: Cell<usize> = const { Cell::new(0) };
 }
 
 /// The bytes that the current thread has allocated so far, including those that it has freed.
 pub(crate) fn allocated_bytes() -> usize {
     ALLOCATED_BYTES.get()
+}
+
+/// The bytes that the current thread has freed so far.
+pub(crate) fn freed_bytes() -> usize {
+    FREED_BYTES.get()
 }
 
 /// How often the current thread has allocated memory so far.
@@ -37,6 +43,10 @@ fn count(bytes: usize) {
     ALLOCATED_BYTES.set(ALLOCATED_BYTES.get().wrapping_add(bytes));
 }
 
+fn count_freed(bytes: usize) {
+    FREED_BYTES.set(FREED_BYTES.get().wrapping_add(bytes));
+}
+
 pub(crate) struct CountingAllocator;
 
 // SAFETY: each method passes its arguments on to `MiMalloc`, and counting does not allocate.
@@ -55,11 +65,13 @@ unsafe impl GlobalAlloc for CountingAllocator {
 
     unsafe fn realloc(&self, pointer: *mut u8, layout: Layout, new_size: usize) -> *mut u8 {
         count(new_size);
+        count_freed(layout.size());
         // SAFETY: the caller upholds the contract of `GlobalAlloc`.
         unsafe { MiMalloc.realloc(pointer, layout, new_size) }
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
+        count_freed(layout.size());
         // SAFETY: the caller upholds the contract of `GlobalAlloc`.
         unsafe { MiMalloc.dealloc(pointer, layout) }
     }

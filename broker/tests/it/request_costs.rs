@@ -3,6 +3,9 @@
 //! broker's state, must grow at most linearly with the request, and is limited for the largest
 //! request. The text that a request logs is limited too.
 //!
+//! The broker has access control, so the costs include authentication and authorization. An ordinary
+//! user sends each request that can be allowed to one, and a super user sends the others.
+//!
 //! [`probe`] describes how work is measured. The broker's periodic tasks add to the costs, so where
 //! two costs are compared, a request is measured several times, and its lowest cost counts.
 
@@ -32,7 +35,7 @@ use protocol::{
     LanguageCode, MAX_FRAME, RemotingCommand, SerializeType, VERSION, request_code as code,
     response_code,
 };
-use remoting::{ClientConfig, Connection, InvokeError, RemotingClient};
+use remoting::{ClientConfig, Connection, Credentials, InvokeError, RemotingClient};
 use runtime::simulation::meter::LockId;
 use rustix::process::Signal;
 use tokio::runtime::{Builder, Handle};
@@ -43,6 +46,11 @@ use crate::counting_allocator::allocated_bytes;
 use crate::every_request::{GROUP, call_grpc, codes, grpc_methods, remoting_request};
 use crate::grpc::GrpcTestClient;
 use crate::support::TestClient;
+use crate::users::{acl, secured, user};
+
+/// The name and password of the ordinary user, who has all permissions on all resources.
+const ORDINARY_USER: (&str, &str) = ("ordinary", "secret-1");
+const SUPER_USER: (&str, &str) = ("root", "first");
 
 /// How often the costs are measured to which others are compared.
 const BASELINE_ROUNDS: usize = 3;
@@ -82,6 +90,8 @@ struct Meter {
     broker_runtime: Handle,
     probe: &'static Probe,
     producer_locks: BTreeSet<LockId>,
+    /// The request codes that the broker denies to the ordinary user.
+    super_user_codes: BTreeSet<i32>,
     grpc_port: u16,
     grpc_client_count: AtomicUsize,
 }
@@ -103,6 +113,7 @@ impl Meter {
             broker_runtime: broker_runtime.handle().clone(),
             probe,
             producer_locks: BTreeSet::new(),
+            super_user_codes: BTreeSet::new(),
             grpc_port,
             grpc_client_count: AtomicUsize::new(0),
         };
@@ -114,6 +125,7 @@ impl Meter {
                 let producer = meter.client();
                 let grpc_producer = meter.grpc_client().await;
                 meter.find_producer_locks(&producer, &grpc_producer).await;
+                meter.find_super_user_codes().await;
                 test(&meter).await;
             });
         });
@@ -164,18 +176,67 @@ impl Meter {
         self.producer_locks.extend(send_counts.into_keys());
     }
 
-    /// A client with a new connection.
+    async fn find_super_user_codes(&mut self) {
+        let client = self.client();
+        for request_code in codes() {
+            let response = client.send(remoting_request(request_code, "T")).await;
+            let remark = response.remark.unwrap_or_default();
+            if response.code == response_code::NO_PERMISSION && remark.contains("no permission") {
+                self.super_user_codes.insert(request_code);
+            }
+        }
+        assert!(self.super_user_codes.len() < codes().len() / 3);
+
+        // The requests have registered a consumer, which the tests do not expect.
+        client.remoting.shutdown().await;
+        let consumers = &self.broker.clients.consumers;
+        eventually("the consumer has left", async || consumers.count() == 0).await;
+    }
+
+    /// A client of the ordinary user, with a new connection.
     fn client(&self) -> RecordingClient {
-        let client = RecordingClient::new(self.broker.node.listen_address());
+        self.client_of(ORDINARY_USER)
+    }
+
+    fn client_of(&self, account: (&str, &str)) -> RecordingClient {
+        let mut client = RecordingClient::new(self.broker.node.listen_address());
+        client.remoting = RemotingClient::new(signed_as(account));
         client.answers(|_| Some(RemotingCommand::response(response_code::SUCCESS)));
         client
+    }
+
+    /// Returns the name of an ordinary user who need not wait because of its earlier lines in the
+    /// audit log. `user_count` is the number of users that this function has created.
+    async fn unpaced_user(&self, user_count: &Cell<usize>) -> String {
+        let name_of = |count: usize| format!("unpaced-{count}");
+        let last_name = name_of(user_count.get());
+        let now = self.broker.node.clock.monotonic();
+        if user_count.get() > 0 && self.broker.audit_pacer.delay(&last_name, now).is_none() {
+            return last_name;
+        }
+
+        user_count.update(|count| count + 1);
+        let name = name_of(user_count.get());
+        create_ordinary_user(&self.broker, &name).await;
+        name
+    }
+
+    /// Returns `ordinary` if the ordinary user may send this request, and otherwise `privileged`.
+    fn sender_of<T>(&self, request_code: i32, ordinary: T, privileged: T) -> T {
+        if self.super_user_codes.contains(&request_code) {
+            privileged
+        } else {
+            ordinary
+        }
     }
 
     /// A gRPC client with a new session. A session keeps the subscriptions of earlier calls, and
     /// registers them again in later ones.
     async fn grpc_client(&self) -> GrpcTestClient {
         let number = self.grpc_client_count.fetch_add(1, Ordering::Relaxed);
-        GrpcTestClient::connect(self.grpc_port, format!("client-{number}").leak()).await
+        let client_id = format!("client-{number}").leak();
+        let client = GrpcTestClient::connect(self.grpc_port, client_id).await;
+        client.signed_as(ORDINARY_USER.0)
     }
 
     async fn broker_allocations(&self) -> usize {
@@ -228,9 +289,11 @@ impl Meter {
     /// Measures every request and method, and the end of a consumer's connection.
     async fn measure_all(&self, costs: &mut Costs) {
         let client = self.client();
+        let super_client = self.client_of(SUPER_USER);
         for request_code in codes() {
+            let sender = self.sender_of(request_code, &client, &super_client);
             let request = remoting_request(request_code, "T");
-            self.measure(costs, &request_name(request_code), client.send(request))
+            self.measure(costs, &request_name(request_code), sender.send(request))
                 .await;
         }
 
@@ -309,9 +372,33 @@ impl Meter {
     }
 }
 
-/// Starts a broker that has room for the largest messages, with the topic `T` and [`GROUP`].
+fn signed_as((name, password): (&str, &str)) -> ClientConfig {
+    let credentials = Credentials {
+        access_key: name.to_owned(),
+        secret_key: password.to_owned(),
+        security_token: None,
+    };
+    ClientConfig {
+        credentials: Some(Arc::new(credentials)),
+        ..ClientConfig::default()
+    }
+}
+
+/// Creates a user who has the password and the permissions of [`ORDINARY_USER`].
+async fn create_ordinary_user(broker: &BrokerState, name: &str) {
+    let root = harness::admin_client_on(RemotingClient::new(signed_as(SUPER_USER)), "");
+    let address = broker.node.listen_address().to_string();
+    let account = user(name, ORDINARY_USER.1);
+    root.create_user(&address, &account).await.unwrap();
+    let permissions = acl(name, &[("*", "All", "Allow")]);
+    root.grant(&address, &permissions).await.unwrap();
+}
+
+/// Starts a broker that has room for the largest messages, with the topic `T`, [`GROUP`] and
+/// [`ORDINARY_USER`].
 async fn start_broker(grpc_port: u16) -> TestBroker {
-    let rig = TestBroker::start_with(|config| {
+    let mut rig = TestBroker::start_with(|config| {
+        *config = secured(config.clone());
         config.grpc_server_port = grpc_port;
         config.mapped_file_size_commit_log = 32 << 20;
         config.tail_ring_bytes = BrokerConfig::default().tail_ring_bytes;
@@ -319,6 +406,8 @@ async fn start_broker(grpc_port: u16) -> TestBroker {
     })
     .await;
 
+    create_ordinary_user(&rig.broker.state, ORDINARY_USER.0).await;
+    rig.admin.remoting = RemotingClient::new(signed_as(SUPER_USER));
     rig.admin.create_topic("T", 1).await;
     rig.admin.create_group(GROUP).await;
     for _ in 0..64 {
@@ -404,7 +493,14 @@ fn no_grpc_call_costs_more_when_its_session_has_more_topics() {
         };
 
         let small_costs = baseline(async |costs| measure_at(130, costs).await).await;
-        let measure_large = async |costs: &mut Costs| measure_at(520, costs).await;
+
+        // The length of the settings decides which later call makes HTTP/2 allocate its next read
+        // buffer. So the settings grow with each round.
+        let topic_count = Cell::new(520);
+        let measure_large = async |costs: &mut Costs| {
+            measure_at(topic_count.get(), costs).await;
+            topic_count.update(|count| count + 32);
+        };
         assert_growth_within(&small_costs, |cost| cost + TOLERANCE, measure_large).await;
     });
 }
@@ -456,12 +552,14 @@ fn the_costs_of_every_request_are_linear_in_its_size() {
 
     Meter::run(async |meter| {
         let client = meter.client();
+        let super_client = meter.client_of(SUPER_USER);
         let measure_at = async |size: usize, costs: &mut Costs| {
             for request_code in codes() {
+                let sender = meter.sender_of(request_code, &client, &super_client);
                 for part in RemotingPart::all_of(request_code) {
                     let name = format!("{}, {part:?}", request_name(request_code));
                     let request = part.enlarge(request_code, size);
-                    meter.measure(costs, &name, client.send(request)).await;
+                    meter.measure(costs, &name, sender.send(request)).await;
                 }
             }
 
@@ -557,6 +655,7 @@ fn the_costs_of_the_largest_remoting_requests_are_limited() {
     Meter::run(async |meter| {
         let address = meter.broker.node.listen_address().to_string();
         let mut violations = Vec::new();
+        let user_count = Cell::new(0);
         for request_code in codes() {
             for part in RemotingPart::all_of(request_code) {
                 let measure = async |size: usize| {
@@ -568,10 +667,13 @@ fn the_costs_of_the_largest_remoting_requests_are_limited() {
                         return None;
                     }
 
+                    let user_name = meter.unpaced_user(&user_count).await;
+                    let ordinary_user = (user_name.as_str(), ORDINARY_USER.1);
+                    let account = meter.sender_of(request_code, ordinary_user, SUPER_USER);
                     let client = RemotingClient::new(ClientConfig {
                         serialize_type: request.serialize_type,
                         connect_timeout: TIMEOUT,
-                        ..ClientConfig::default()
+                        ..signed_as(account)
                     });
                     let call = async {
                         // The broker may refuse a request by closing its connection.

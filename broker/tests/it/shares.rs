@@ -29,6 +29,7 @@ use crate::users::{acl, admin, secured, user};
 mod background;
 mod dispatch;
 mod enumeration;
+mod long_turns;
 mod memory_limit;
 mod memory_pools;
 mod metadata;

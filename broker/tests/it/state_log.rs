@@ -1,9 +1,11 @@
 //! Tests that topics, groups, offsets, delivery progress and deletions are restored from the log
 //! alone. This must work on a slave, and on a volume that contains only the log.
 
-use std::fs;
+use std::fs::{self, File};
+use std::io::{self, IoSlice};
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use ::config::broker::BrokerRole;
@@ -14,7 +16,7 @@ use harness::{
     start_broker,
 };
 use protocol::{request_code as code, response_code};
-use store::{PutMessage, TagsCode};
+use store::{DirectoryUpdate, Disk, PutMessage, RealDisk, TagsCode};
 use tempfile::TempDir;
 
 use crate::ha::support::{SEGMENT, config, has_slave, level, master, points_at, slave};
@@ -589,4 +591,62 @@ async fn a_message_of_a_delay_level_outlives_its_file_and_is_not_early() {
     let bodies = TestClient::of(&broker.broker).bodies(0).await;
     assert_eq!(bodies, ["early", "late"]);
     broker.stop().await;
+}
+
+/// A disk on which the removal of a topic's queues waits while `removal_gate` is locked.
+#[derive(Default)]
+struct GatedDisk {
+    removal_gate: tokio::sync::Mutex<()>,
+    has_removal_begun: AtomicBool,
+}
+
+impl Disk for GatedDisk {
+    fn update_directory(&self, update: DirectoryUpdate<'_>) -> io::Result<()> {
+        if let DirectoryUpdate::RemoveDirAll(path) = update
+            && path.ends_with("consumequeue/T")
+        {
+            self.has_removal_begun.store(true, Ordering::SeqCst);
+            drop(self.removal_gate.blocking_lock());
+        }
+        RealDisk.update_directory(update)
+    }
+
+    fn write_at(&self, file: &File, buffers: &[IoSlice<'_>], position: u64) -> io::Result<usize> {
+        RealDisk.write_at(file, buffers, position)
+    }
+
+    fn sync_data(&self, file: &File) -> io::Result<()> {
+        RealDisk.sync_data(file)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_state_log_is_usable_while_the_queues_of_a_deleted_topic_are_removed() {
+    let disk = Arc::new(GatedDisk::default());
+    let rig = TestBroker::builder().disk(disk.clone()).start().await;
+    consume(&rig.admin, 1).await;
+
+    let closed_gate = disk.removal_gate.lock().await;
+    let fields = [("topic", "T")];
+    let deletion = rig.admin.ok(code::DELETE_TOPIC_IN_BROKER, &fields);
+    let client = rig.client();
+    tokio::join!(deletion, async {
+        eventually("the removal has begun", async || {
+            disk.has_removal_begun.load(Ordering::SeqCst)
+        })
+        .await;
+
+        // Both requests wait until the state log has recorded their topic.
+        client.create_topic("created", 1).await;
+        client.produce("auto-created", 0, "message", "").await;
+
+        let creation = client.call(code::UPDATE_AND_CREATE_TOPIC, &fields).await;
+        assert!(!creation.is_success());
+        drop(closed_gate);
+    });
+
+    client.create_topic("T", 1).await;
+    let (_, queue_offset) = client.produce("T", 0, "message", "").await;
+    assert_eq!(queue_offset, 0);
+    rig.stop().await;
 }

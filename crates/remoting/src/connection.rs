@@ -39,7 +39,7 @@ use protocol::namespace::Namespace;
 use protocol::{
     DecodeError, RemotingCommand, RemotingHeaderCache, RemotingHeaderView, SerializeType,
 };
-use runtime::event_loop::{TimeShare, TimeShareCell};
+use runtime::event_loop::{self, TimeShare, TimeShareCell};
 use runtime::net::TcpStream;
 use runtime::net::{OwnedReadHalf, OwnedWriteHalf};
 use runtime::sync::Mutex;
@@ -449,6 +449,13 @@ impl Connection {
     fn try_long_turn(&self) -> bool {
         let cell = self.time_share.get();
         cell.is_none_or(TimeShareCell::try_long_turn)
+    }
+
+    /// Waits until [`Self::try_long_turn`] succeeds.
+    async fn long_turn(&self) {
+        if let Some(cell) = self.time_share.get() {
+            cell.long_turn().await;
+        }
     }
 
     /// Whether the connection is safe from being closed to make room for a new connection.
@@ -1153,6 +1160,7 @@ pub(crate) async fn run<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin>(
         request_deferred_until: None,
         resume_signal: None,
         service_timer: None,
+        is_service_timer_expensive: false,
         drain_deadline: None,
         registered_waker: None,
     };
@@ -1169,10 +1177,11 @@ pub(crate) async fn run<S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin>(
     // notify the service (by dropping `close_guard`), but keep the service's state for running its
     // timers.
     if task.service_timer.is_some() {
+        let is_expensive = task.is_service_timer_expensive;
         drop(task);
         let state = std::mem::take(&mut close_guard.state);
         drop(close_guard);
-        Box::pin(run_timers(connection, service, state)).await;
+        Box::pin(run_timers(connection, service, state, is_expensive)).await;
     }
 }
 
@@ -1197,11 +1206,12 @@ fn warn_of_oversized_frame(connection: &Connection, config: &ServerConfig, lengt
 }
 
 /// Keeps running the service's timer after the connection has closed, so that the service can
-/// finish the requests that it has postponed.
+/// finish the requests that it has postponed. If `is_expensive` is set, each run is a long turn.
 async fn run_timers<S: RemotingService>(
     connection: &Arc<Connection>,
     service: &S,
     mut state: S::ConnectionState,
+    is_expensive: bool,
 ) {
     let mut due_at = Some(Instant::now());
     while let Some(deadline) = due_at {
@@ -1210,6 +1220,10 @@ async fn run_timers<S: RemotingService>(
             () = connection.shared.stopped() => return,
             () = sleep_until(deadline) => {}
         }
+        if is_expensive {
+            connection.long_turn().await;
+        }
+
         let discarded = &mut BytesMut::new();
         service.on_timer(connection, &mut state, discarded);
         service.batch_end(connection, &mut state, discarded);
@@ -1293,6 +1307,9 @@ struct ConnectionTask<'c, S: RemotingService, IO> {
     resume_signal: Option<oneshot::Receiver<()>>,
     /// The last result of [`RemotingService::timer`].
     service_timer: Option<Instant>,
+    /// Whether the service's timer was set after a long turn, and has stayed set. The service may
+    /// then have postponed an expensive request, so the timer must run in a long turn too.
+    is_service_timer_expensive: bool,
     /// During a shutdown, the time at which the task stops writing its remaining output. `None`
     /// before a shutdown.
     drain_deadline: Option<Instant>,
@@ -1362,6 +1379,9 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
                     // ended.
                     if matches!(event, WakeEvent::Resumed) {
                         self.request_deferred_until = Some(Instant::now());
+                    }
+                    if self.is_service_timer_expensive {
+                        self.connection.long_turn().await;
                     }
                     if let Err(reason) = self.on_deadline(service_state) {
                         return reason;
@@ -1511,7 +1531,8 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
 
     #[inline]
     fn run_service_timer(&mut self, now: Instant, local: &mut S::ConnectionState) {
-        if self.service_timer.is_some_and(|deadline| deadline <= now) {
+        let is_due = self.service_timer.is_some_and(|deadline| deadline <= now);
+        if is_due && (!self.is_service_timer_expensive || self.connection.try_long_turn()) {
             self.service
                 .on_timer(self.connection, local, &mut self.output.tail);
             self.end_batch(local);
@@ -1523,6 +1544,8 @@ impl<'c, S: RemotingService, IO: AsyncRead + AsyncWrite + Unpin> ConnectionTask<
         self.service
             .batch_end(self.connection, local, &mut self.output.tail);
         self.service_timer = self.service.timer(local);
+        self.is_service_timer_expensive = self.service_timer.is_some()
+            && (self.is_service_timer_expensive || event_loop::is_long_turn());
 
         // The first request can identify the connection's user, which changes the budget. If so,
         // charge the output to the new pool.

@@ -31,10 +31,14 @@ const MIN_MESSAGE_BYTES: u64 = 1 << 10;
 /// Beyond that number, the windows furthest in the future are dropped, so the user's messages in
 /// them are not limited.
 const MAX_WINDOWS: usize = 1 << 14;
-/// The memory that the timer index needs for a message while the message's period is loaded.
-const LOADED_ENTRY_BYTES: usize = 16;
+/// The memory that the timer index needs for a message while the message's period is loaded,
+/// including the spare capacity of the index's lists.
+const LOADED_ENTRY_BYTES: usize = 17;
 /// The additional memory for each message of the due time that is being delivered.
 const DUE_ENTRY_BYTES: usize = 32;
+/// Like [`DUE_ENTRY_BYTES`], for a recall. A recall also needs up to 64 bytes in the list of records
+/// to read, 16 for its location, and 59 in the growing set of recalled keys.
+const DUE_RECALL_BYTES: usize = DUE_ENTRY_BYTES + 64 + 16 + 59;
 
 /// A record for the timer topic or the schedule topic.
 #[derive(Clone, Copy, Debug)]
@@ -83,6 +87,8 @@ struct TimerUsage {
 struct WindowUsage {
     bytes: u64,
     message_count: usize,
+    /// The additional memory that these messages need while they are being delivered.
+    delivery_memory: usize,
 }
 
 /// Estimates the most memory that the timer index will need for the messages in `windows`, during
@@ -93,12 +99,12 @@ fn period_memory(windows: &BTreeMap<i64, WindowUsage>, due_ms: i64, now_ms: i64)
     let last_window = period_start_ms.saturating_add(TIMER_PERIOD_MS - 1) / WINDOW_MS;
 
     let mut total_count = 0;
-    let mut largest_count = 0;
+    let mut delivery_memory = 0;
     for (_, window) in windows.range(first_window.min(last_window)..=last_window) {
         total_count += window.message_count;
-        largest_count = window.message_count.max(largest_count);
+        delivery_memory = window.delivery_memory.max(delivery_memory);
     }
-    total_count * LOADED_ENTRY_BYTES + largest_count * DUE_ENTRY_BYTES
+    total_count * LOADED_ENTRY_BYTES + delivery_memory
 }
 
 impl Default for TimerShares {
@@ -158,8 +164,42 @@ impl TimerShares {
         let window = windows.entry(record.due_ms / WINDOW_MS).or_default();
         window.bytes += MIN_MESSAGE_BYTES.max(record.bytes as u64);
         window.message_count += 1;
+        window.delivery_memory += if record.is_recall {
+            DUE_RECALL_BYTES
+        } else {
+            DUE_ENTRY_BYTES
+        };
         if windows.len() > MAX_WINDOWS {
             windows.pop_last();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_recall_counts_with_the_memory_for_finding_its_message() {
+        let accepted_count = |is_recall| {
+            let shares = TimerShares::default();
+            shares.set_memory_cap(48 << 10);
+            let user = Arc::from("user");
+            let record = ScheduledRecord {
+                due_ms: WINDOW_MS,
+                bytes: 1,
+                is_recall,
+            };
+
+            let mut count = 0;
+            while shares.has_room(&user, record, 0) {
+                shares.count(&user, record, 0);
+                count += 1;
+            }
+            count
+        };
+
+        assert_eq!(accepted_count(false), 1_004);
+        assert_eq!(accepted_count(true), 523);
     }
 }

@@ -543,9 +543,10 @@ impl TableInner {
     /// `None`, and does nothing, if there is no user or the client is not in the table.
     fn charge_to_user(&mut self, key: LiteClientKey<'_>, user: Option<&str>) -> Option<()> {
         let user = user?;
-        let subscriptions = self.client(key)?.subscribed_topics.len();
-        let usage = self.usage_by_user.add_client(user, subscriptions);
-        self.client_mut(key)?.usage = Some(usage);
+        let mut usage = self.usage_by_user.add_client(user);
+        let client = self.client_mut(key)?;
+        usage.set_counts(client.subscribed_topics.len(), client.evicted_topics.len());
+        client.usage = Some(usage);
         Some(())
     }
 
@@ -625,9 +626,9 @@ impl TableInner {
             }
         }
 
-        // Charge the new number of subscriptions to the client's user.
+        // Charge the new numbers of subscriptions and evictions to the client's user.
         if let Some(usage) = &mut client.usage {
-            usage.set_subscriptions(client.subscribed_topics.len());
+            usage.set_counts(client.subscribed_topics.len(), client.evicted_topics.len());
         }
         Some(())
     }
@@ -715,6 +716,7 @@ impl TableInner {
         // Then collect the new subscriptions, and the evictions that they cause.
         let mut added_topics = Vec::new();
         let mut new_eviction_count = 0;
+        let eviction_room = self.eviction_room(rules);
         for name in names_to_add.into_iter().flatten().map(String::as_str) {
             // Repeat the missed notice instead of subscribing. Do so only if this broker group owns
             // the topic. Any other broker group may not know that the client has subscribed again
@@ -735,11 +737,7 @@ impl TableInner {
             if evicts_others {
                 let notices = self.notices_for_other_subscribers(key, name);
 
-                // Evictions are remembered so that their notices can be repeated. Compute how many
-                // more fit into the table, which remembers at most `broker_quota` of them.
-                let free_count = rules
-                    .broker_quota
-                    .saturating_sub(self.eviction_count + new_eviction_count);
+                let free_count = eviction_room.saturating_sub(new_eviction_count);
                 rows.extend(Self::eviction_rows(key, &notices, free_count));
                 new_eviction_count += notices.len();
                 outcome.evictions.extend(notices);
@@ -759,6 +757,18 @@ impl TableInner {
         ));
         outcome.is_changed = !rows.is_empty();
         Ok((rows, outcome))
+    }
+
+    /// Returns how many more evictions the table can remember, so that their notices can be
+    /// repeated. It remembers at most `broker_quota` of them, of which each user gets a share.
+    fn eviction_room(&self, rules: LiteSubscriptionRules<'_>) -> usize {
+        let Some(user) = rules.user else {
+            return rules.broker_quota.saturating_sub(self.eviction_count);
+        };
+
+        let user_evictions = self.usage_by_user.evictions(user);
+        let other_evictions = self.eviction_count.saturating_sub(user_evictions);
+        user_share(rules.broker_quota, other_evictions).saturating_sub(user_evictions)
     }
 
     /// Returns the state log rows that end the subscriptions named in `notices`. The evicted

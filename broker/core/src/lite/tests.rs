@@ -139,6 +139,30 @@ fn eviction_notice_repeats_until_the_client_drops_the_lite_topic() {
 }
 
 #[test]
+fn one_user_cannot_use_up_the_remembered_evictions() {
+    let table = table();
+    let rules_of = |user| LiteSubscriptionRules {
+        user: Some(user),
+        ..EXCLUSIVE
+    };
+    let noisy = rules_of("noisy");
+    for name in ["a", "b", "c", "d", "e"] {
+        change(&table, "1", PartialAdd, name, noisy).unwrap();
+        change(&table, "2", PartialAdd, name, noisy).unwrap();
+        change(&table, "2", PartialRemove, name, noisy).unwrap();
+    }
+
+    let quiet = rules_of("quiet");
+    change(&table, "3", PartialAdd, "x", quiet).unwrap();
+    change(&table, "4", PartialAdd, "x", quiet).unwrap();
+    let missed = change(&table, "3", CompleteAdd, "x", quiet).unwrap();
+    assert_eq!(missed.evictions.len(), 1);
+
+    change(&table, "1", CompleteAdd, "", noisy).unwrap();
+    assert_eq!(table.table.lock().usage_by_user.evictions("noisy"), 0);
+}
+
+#[test]
 fn eviction_is_not_repeated_if_a_new_subscription_may_have_been_missed() {
     let table = table();
     change(&table, "1", PartialAdd, "ab", EXCLUSIVE).unwrap();

@@ -1,4 +1,4 @@
-//! How many clients and subscriptions each user has.
+//! How many clients, subscriptions and remembered evictions each user has.
 //!
 //! This usage is not in the state log. A new master rebuilds it from the complete subscription sets
 //! that clients send periodically.
@@ -7,17 +7,24 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
-/// The subscription counter of each user. Each client holds one strong reference to its user's
-/// counter. So the counter's reference count is the number of clients that the user has.
+/// The counters of each user. Each client holds one strong reference to its user's counters. So
+/// their reference count is the number of clients that the user has.
 #[derive(Debug, Default)]
-pub(super) struct LiteUsageByUser(HashMap<Box<str>, Weak<AtomicUsize>>);
+pub(super) struct LiteUsageByUser(HashMap<Box<str>, Weak<UserTotals>>);
 
-/// Charges a client and its subscriptions to a user until this value is dropped.
+/// The counters that all clients of a user share.
+#[derive(Debug, Default)]
+struct UserTotals {
+    subscriptions: AtomicUsize,
+    evictions: AtomicUsize,
+}
+
+/// Charges a client, its subscriptions and its evictions to a user until this value is dropped.
 #[derive(Debug)]
 pub(super) struct LiteClientUsage {
-    /// The subscription counter that all clients of the user share.
-    user_total: Arc<AtomicUsize>,
+    user_totals: Arc<UserTotals>,
     subscriptions: usize,
+    evictions: usize,
 }
 
 impl LiteUsageByUser {
@@ -26,36 +33,55 @@ impl LiteUsageByUser {
     }
 
     pub(super) fn subscriptions(&self, user: &str) -> usize {
-        let count = self.0.get(user).and_then(Weak::upgrade);
-        count.map_or(0, |count| count.load(Ordering::Relaxed))
+        let totals = self.totals(user);
+        totals.map_or(0, |totals| totals.subscriptions.load(Ordering::Relaxed))
     }
 
-    pub(super) fn add_client(&mut self, user: &str, subscriptions: usize) -> LiteClientUsage {
-        let user_total = self.0.get(user).and_then(Weak::upgrade).unwrap_or_else(|| {
-            self.0.retain(|_, count| count.strong_count() > 0);
-            let count = Arc::default();
-            self.0.insert(user.into(), Arc::downgrade(&count));
-            count
+    pub(super) fn evictions(&self, user: &str) -> usize {
+        let totals = self.totals(user);
+        totals.map_or(0, |totals| totals.evictions.load(Ordering::Relaxed))
+    }
+
+    fn totals(&self, user: &str) -> Option<Arc<UserTotals>> {
+        self.0.get(user)?.upgrade()
+    }
+
+    pub(super) fn add_client(&mut self, user: &str) -> LiteClientUsage {
+        let user_totals = self.totals(user).unwrap_or_else(|| {
+            self.0.retain(|_, totals| totals.strong_count() > 0);
+            let totals = Arc::default();
+            self.0.insert(user.into(), Arc::downgrade(&totals));
+            totals
         });
-        user_total.fetch_add(subscriptions, Ordering::Relaxed);
         LiteClientUsage {
-            user_total,
-            subscriptions,
+            user_totals,
+            subscriptions: 0,
+            evictions: 0,
         }
     }
 }
 
 impl LiteClientUsage {
-    pub(super) fn set_subscriptions(&mut self, count: usize) {
-        self.user_total.fetch_add(count, Ordering::Relaxed);
-        self.user_total
-            .fetch_sub(self.subscriptions, Ordering::Relaxed);
-        self.subscriptions = count;
+    pub(super) fn set_counts(&mut self, subscriptions: usize, evictions: usize) {
+        let totals = &self.user_totals;
+        replace_count(
+            &totals.subscriptions,
+            &mut self.subscriptions,
+            subscriptions,
+        );
+        replace_count(&totals.evictions, &mut self.evictions, evictions);
     }
+}
+
+/// Replaces a client's `count`, which is a part of its user's `total`.
+fn replace_count(total: &AtomicUsize, count: &mut usize, new_count: usize) {
+    total.fetch_add(new_count, Ordering::Relaxed);
+    total.fetch_sub(*count, Ordering::Relaxed);
+    *count = new_count;
 }
 
 impl Drop for LiteClientUsage {
     fn drop(&mut self) {
-        self.set_subscriptions(0);
+        self.set_counts(0, 0);
     }
 }

@@ -7,12 +7,14 @@
 use std::collections::BTreeMap;
 
 use protocol::lite::parse_queue_name;
+use runtime::sync::MutexGuard;
 use store::{AppendPriority, PutError, StoreError};
 
 use super::record::StateLogRow;
 use super::{StateLog, StateLogInner};
 
 /// A deleted topic that still has its queues.
+#[derive(Clone, PartialEq)]
 pub(super) struct PendingTopicDeletion {
     topic: String,
     deletion_phy_offset: u64,
@@ -178,7 +180,8 @@ impl StateLog {
     ///
     /// If queues cannot be removed. The next [`Self::tick`] tries again.
     pub fn remove_deleted_queues(&self) -> Result<(), StoreError> {
-        self.finish_deletions(&mut self.inner.lock())
+        let _finisher = self.deletion_finisher.lock();
+        self.finish_deletions()
     }
 
     /// Removes the queues of deleted topics.
@@ -188,58 +191,73 @@ impl StateLog {
     /// function finishes each pending deletion whose record has become durable.
     ///
     /// A deletion stays pending if its record is not durable yet, or if removing its queues fails.
-    /// If any removal fails, the last error is returned.
-    pub(super) fn finish_deletions(&self, inner: &mut StateLogInner) -> Result<(), StoreError> {
+    /// If any removal fails, the last error is returned. The caller must hold `deletion_finisher`.
+    pub(super) fn finish_deletions(&self) -> Result<(), StoreError> {
+        let mut inner = self.inner.lock();
+
         // A record is *durable* if it is both confirmed and flushed to this broker's disk. The
         // flush is needed because, after a power failure, only the record shows that the queues
         // were removed on purpose.
         let durable_position = self.store.flushed_offset().min(self.store.confirm_offset());
 
-        // Only the master may finish a deletion. If this broker has lost that role, a new master's
-        // records may have replaced the deletion records, and `durable_position` would refer to
-        // those other records. So check the role, and do so after reading the position.
-        if !self.is_writer() {
-            return Ok(());
-        }
-
         let mut result = Ok(());
-        inner.pending_deletions.retain(|deletion| {
-            match self.finish_deletion_if_durable(deletion, durable_position) {
-                Ok(is_finished) => !is_finished,
-                Err(error) => {
-                    result = Err(error);
-                    true
-                }
+        for deletion in inner.pending_deletions.clone() {
+            // Only the master may finish a deletion. If this broker has lost that role, a new
+            // master's records may have replaced the deletion records, and `durable_position` would
+            // refer to those other records. So check the role, and do so after reading the position.
+            if !self.is_writer() {
+                break;
             }
-        });
+
+            let is_durable = deletion
+                .record_end_phy_offset
+                .is_some_and(|end| end <= durable_position);
+            if !is_durable {
+                self.store.request_flush();
+            } else if let Err(error) = self.finish_deletion(&mut inner, &deletion) {
+                result = Err(error);
+            }
+        }
         result
     }
 
-    /// Removes the queues of a deleted topic, unblocks the topic, and returns true. If the deletion
-    /// has no record that ends by `durable_position`, only requests a flush and returns false.
-    fn finish_deletion_if_durable(
+    /// Removes the queues of a topic whose deletion is durable, and unblocks the topic. Does nothing
+    /// if the deletion has been abandoned.
+    ///
+    /// The removal takes time for each queue. So it unlocks `inner`, which the delivery of delayed
+    /// messages and the first send to a new topic need too.
+    fn finish_deletion(
         &self,
+        inner: &mut MutexGuard<'_, StateLogInner>,
         deletion: &PendingTopicDeletion,
-        durable_position: u64,
-    ) -> Result<bool, StoreError> {
-        let is_durable = deletion
-            .record_end_phy_offset
-            .is_some_and(|end| end <= durable_position);
-        if !is_durable {
-            self.store.request_flush();
-            return Ok(false);
+    ) -> Result<(), StoreError> {
+        if !inner.pending_deletions.contains(deletion) {
+            return Ok(());
         }
 
         self.note_deleted_queues(deletion.deletion_phy_offset);
-        self.store.delete_topic(&deletion.topic)?;
-        self.unblock(&deletion.topic);
-        Ok(true)
+        let removal = self.queue_removal.lock();
+        MutexGuard::unlocked(inner, || {
+            let result = self.store.delete_topic(&deletion.topic);
+            drop(removal);
+            result
+        })?;
+
+        let deletions = &mut inner.pending_deletions;
+        if let Some(index) = deletions.iter().position(|pending| pending == deletion) {
+            deletions.remove(index);
+            self.unblock(&deletion.topic);
+        }
+        Ok(())
     }
 
     /// Drops the topic deletions that were still pending when this broker stopped writing the state
     /// log, and unblocks their topics. Such a deletion takes effect only if its record survives in
     /// the log.
     pub(super) fn abandon_deletions(&self, inner: &mut StateLogInner) {
+        // Wait for a running removal, which could otherwise remove the queues of a new topic.
+        drop(self.queue_removal.lock());
+
         for deletion in inner.pending_deletions.drain(..) {
             self.deletion_phy_offset_by_topic
                 .write()

@@ -40,12 +40,10 @@ impl StateLog {
         }
 
         if self.is_writer() {
-            inner.needs_snapshot |= self.is_snapshot_due(&inner);
+            let may_have_lost_record = self.take_new_loss(&mut inner) && self.is_attached();
+            inner.needs_snapshot |= may_have_lost_record || self.is_snapshot_due(&inner);
             if let Err(error) = self.write_changes(&mut inner) {
                 tracing::debug!(%error, "offsets and progress are appended later");
-            }
-            if let Err(error) = self.finish_deletions(&mut inner) {
-                tracing::debug!(%error, "the queues of a deleted topic are removed later");
             }
         } else {
             self.catch_up_or_detach(&mut inner);
@@ -54,6 +52,14 @@ impl StateLog {
         self.offsets.release_light_cells();
         self.forks
             .expire(self.store.min_phy_offset(), self.clock.now_ms());
+        drop(inner);
+
+        // Do not wait for a request that is removing queues, because that would delay the next tick.
+        if let Some(_finisher) = self.deletion_finisher.try_lock()
+            && let Err(error) = self.finish_deletions()
+        {
+            tracing::debug!(%error, "the queues of a deleted topic are removed later");
+        }
     }
 
     /// Appends the pending changes of the state to the log.
@@ -619,7 +625,7 @@ impl StateLog {
 
     /// The maximum size of a row that holds many topics, groups or users. The limit leaves room for
     /// the overhead of encryption in the record that contains the row.
-    fn row_limit(&self) -> u64 {
+    pub(super) fn row_limit(&self) -> u64 {
         self.record_limit() as u64 / 2
     }
 

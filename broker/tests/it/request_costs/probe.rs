@@ -117,6 +117,9 @@ impl Meter for Probe {
 
 /// Counts the bytes that the logger would write if all lines came within one second. It formats
 /// the values, which makes them count as work too.
+///
+/// The audit lines of an allowed request count only as work. They must have all of the request's
+/// names, so the broker limits their rate for each user instead of their size.
 struct LogCounter(&'static Probe);
 
 impl Subscriber for LogCounter {
@@ -130,13 +133,16 @@ impl Subscriber for LogCounter {
             line_bytes += field.name().len() + format!("{value:?}").len().min(LOGGED_VALUE_BYTES);
         });
 
+        let metadata = event.metadata();
+        let is_audit_line = metadata.name() == logging::AUDIT;
+        if is_audit_line && *metadata.level() == Level::INFO {
+            return;
+        }
+
         let mut readings = self.0.readings.lock().unwrap();
-        let line_count = readings
-            .line_counts
-            .entry(event.metadata().callsite())
-            .or_default();
+        let line_count = readings.line_counts.entry(metadata.callsite()).or_default();
         *line_count += 1;
-        if *line_count <= LINES_PER_STATEMENT || event.metadata().target() == logging::AUDIT {
+        if *line_count <= LINES_PER_STATEMENT || is_audit_line {
             readings.log_bytes += line_bytes;
         }
     }

@@ -6,9 +6,12 @@ use broker_core::pop::batch_limit::PopBatchCounts;
 use futures::future::{join_all, select_all};
 use protocol::quota::QuotaKind;
 use protocol::response_code::{POLLING_FULL, PULL_NOT_FOUND};
-use store::{Clock, SystemClock};
+use store::{
+    Clock, RealDisk, SystemClock, TimerIndex, TimerIndexEntry, TimerIndexSummary, TimerRecordKind,
+};
 
 use super::*;
+use crate::counting_allocator::{allocated_bytes, freed_bytes};
 use crate::pops::pop_request;
 use crate::quotas::set_quota;
 
@@ -16,6 +19,8 @@ use crate::quotas::set_quota;
 const LONG_POLL_MS: u64 = 120_000;
 /// More connections than may be unidentified at once.
 const STRANGERS: usize = 2_050;
+/// The memory that a user is charged for each of its timer messages, if all are due together.
+const DUE_TIMER_BYTES: usize = 49;
 
 /// Starts a broker with the default limits on connections and polls, and with very little memory.
 async fn start_with_little_memory() -> (SharedBroker, UserCaps) {
@@ -119,7 +124,7 @@ async fn polls_that_wait_for_a_quota_count_toward_the_users_waiting_polls() {
 
 #[apply(simulated_test!)]
 async fn the_memory_limit_caps_the_timer_messages_of_a_sole_user() {
-    let (rig, _) = start_with_little_memory().await;
+    let (rig, caps) = start_with_little_memory().await;
     let start_ms = SystemClock.now_ms();
     let schedule = async |client: &TestClient, hours: i64| {
         let due_ms = start_ms + hours * 3_600_000;
@@ -128,9 +133,8 @@ async fn the_memory_limit_caps_the_timer_messages_of_a_sole_user() {
         client.call(send).await.code
     };
 
-    // The share is 1,024 messages for each MiB of the memory limit.
     let noisy = rig.client("noisy");
-    for _ in 0..3 * 1_024 {
+    for _ in 0..caps.timer_bytes.div_ceil(DUE_TIMER_BYTES) {
         assert_eq!(schedule(&noisy, 1).await, SUCCESS);
     }
     assert_eq!(schedule(&noisy, 1).await, SYSTEM_BUSY);
@@ -139,6 +143,43 @@ async fn the_memory_limit_caps_the_timer_messages_of_a_sole_user() {
         assert_eq!(schedule(&rig.client(user), 1).await, SUCCESS);
     }
     rig.broker.shutdown().await;
+}
+
+#[test]
+fn timer_messages_need_no_more_memory_than_their_user_is_charged() {
+    // A list that doubles its capacity is half empty at this length.
+    const MESSAGE_COUNT: usize = 4_097;
+    const DUE_MS: i64 = 1_000;
+    let entry = |phy_offset: usize| TimerIndexEntry {
+        due_ms: DUE_MS,
+        phy_offset: phy_offset as u64,
+        size: 1,
+        topic_hash: 0,
+        kind: TimerRecordKind::Message,
+    };
+    let entries = Vec::from_iter((0..MESSAGE_COUNT).map(entry));
+
+    // The first entry makes the index load the period, which then receives the other entries.
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().to_owned();
+    let no_entries = TimerIndexSummary::default();
+    let mut index = TimerIndex::open(Arc::new(RealDisk), path, 0, no_entries).unwrap();
+    index.add(&entries[..1]).unwrap();
+    assert_eq!(index.take_due(0).unwrap(), None);
+
+    let earlier_allocated_bytes = allocated_bytes();
+    let earlier_freed_bytes = freed_bytes();
+    index.add(&entries[1..]).unwrap();
+    let loading_freed_bytes = freed_bytes() - earlier_freed_bytes;
+
+    // The loaded entries are freed only after all due entries have been built.
+    let (_, due_entries) = index.take_due(DUE_MS).unwrap().unwrap();
+    let peak_bytes = allocated_bytes() - earlier_allocated_bytes - loading_freed_bytes;
+    assert_eq!(due_entries.len(), MESSAGE_COUNT);
+    assert!(
+        peak_bytes <= MESSAGE_COUNT * DUE_TIMER_BYTES,
+        "{peak_bytes}"
+    );
 }
 
 #[apply(simulated_test!)]

@@ -3,6 +3,8 @@
 use ::grpc::message::{FilterExpression, Message, ReceiveMessageRequest};
 use ::grpc::message::{SendMessageRequest, SendMessageResponse};
 use ::memory::{MemoryBudget, MemoryPool};
+use harness::simulation::SimulatedServer;
+use rustix::process::Signal;
 use tokio::io::AsyncWriteExt as _;
 
 use super::*;
@@ -158,5 +160,62 @@ async fn one_user_cannot_use_up_the_memory_for_filters() {
         let result = client.receive(receive).await;
         assert_eq!(result == Err(grpc_code::TOO_MANY_REQUESTS), is_refused);
     }
+    rig.broker.shutdown().await;
+}
+
+#[apply(simulated_test!)]
+async fn one_user_cannot_use_up_the_memory_with_sends_that_wait_for_a_route() {
+    const CONNECTION_COUNT: usize = 4;
+    const SENDS_PER_CONNECTION: usize = 256;
+    /// The memory of one waiting send.
+    const WAITING_BYTES: usize = 2 << 10;
+
+    let directory = tempfile::tempdir().unwrap();
+    let port = free_port();
+    let name_server_config = namesrv::NamesrvConfig {
+        listen_port: port,
+        ..harness::name_server_config(directory.path())
+    };
+    let name_server = SimulatedServer::start(&[], async move {
+        let starting = namesrv::NameServer::start(name_server_config);
+        let server = starting.await.unwrap();
+        move || server.shutdown()
+    });
+    let broker = start_broker(BrokerConfig {
+        namesrv_addr: format!("127.0.0.1:{port}"),
+        memory_budget_bytes: 16 << 20,
+        ..secured(small_config(&directory.path().join("store")))
+    })
+    .await;
+    broker.state.node.registrar.wait_registered().await;
+    let rig = SharedBroker::with_users(broker, directory).await;
+
+    // While the name server is stopped, each accepted send waits for a second.
+    name_server.signal(Signal::STOP);
+    let send = async |client: &TestClient| {
+        let request = send_request("new", 0, 1, "", b"body");
+        client.call(request).await.code
+    };
+    let clients = [(); CONNECTION_COUNT].map(|()| rig.client("noisy"));
+    let senders = clients.iter().cycle();
+    let sends = senders
+        .take(CONNECTION_COUNT * SENDS_PER_CONNECTION)
+        .map(&send);
+    let response_codes = futures::future::join_all(sends).await;
+
+    // Each connection can exceed the share by one send.
+    let share = &rig.share_of("noisy").decoded_requests;
+    let max_count = share.limit() / WAITING_BYTES + CONNECTION_COUNT;
+    let count_of = |code| response_codes.iter().filter(|&&c| c == code).count();
+    let accepted_count = count_of(SUCCESS);
+    assert!(
+        (max_count / 2..=max_count).contains(&accepted_count),
+        "{accepted_count}"
+    );
+    assert_eq!(accepted_count + count_of(SYSTEM_BUSY), response_codes.len());
+
+    assert_eq!(share.used(), 0);
+    assert_eq!(send(&clients[0]).await, SUCCESS);
+    name_server.signal(Signal::CONT);
     rig.broker.shutdown().await;
 }

@@ -245,6 +245,64 @@ async fn many_busy_connections_of_one_user_or_of_strangers_delay_another_user_on
     }
 }
 
+/// Postpones each request to its timer, and reports whether that timer runs in a long turn.
+struct PostponingService(tokio::sync::mpsc::UnboundedSender<bool>);
+
+impl RemotingService for PostponingService {
+    type ConnectionState = Option<Instant>;
+
+    fn request(
+        &self,
+        _: &Arc<Connection>,
+        due_at: &mut Option<Instant>,
+        _: RemotingRequestView<'_>,
+        _: &mut BytesMut,
+    ) {
+        *due_at = Some(Instant::now() + Duration::from_millis(20));
+    }
+
+    fn timer(&self, due_at: &Option<Instant>) -> Option<Instant> {
+        *due_at
+    }
+
+    fn on_timer(&self, _: &Arc<Connection>, due_at: &mut Option<Instant>, _: &mut BytesMut) {
+        *due_at = None;
+        self.0.send(runtime::event_loop::is_long_turn()).unwrap();
+    }
+}
+
+#[tokio::test]
+async fn an_expensive_request_that_the_service_postpones_gets_another_long_turn() {
+    let config = ServerConfig {
+        requires_authentication: true,
+        ..ServerConfig::default()
+    };
+    let (mut peer, io) = duplex(1 << 20);
+    let address = SocketAddr::from(([127, 0, 0, 1], 1));
+    let connection = Connection::new(address, address, &config, Arc::default(), None);
+    let time_share = TimeShareCell::new(TimeShare::unique());
+    connection.set_time_share_cell(time_share.clone());
+
+    let (sender, mut is_long_turn) = tokio::sync::mpsc::unbounded_channel();
+    let service = PostponingService(sender);
+    let task_config = config.clone();
+    let task = async move { run(&connection, io, &task_config, &service).await };
+    tokio::spawn(config.event_loop.run(time_share, task));
+
+    let expensive = request(BIG, 1, &vec![0; LONG_TURN_BYTES + 1]).to_frame();
+    peer.write_all(&expensive).await.unwrap();
+    assert_eq!(is_long_turn.recv().await, Some(true));
+
+    let cheap = request(BIG, 2, b"small").to_frame();
+    peer.write_all(&cheap).await.unwrap();
+    assert_eq!(is_long_turn.recv().await, Some(false));
+
+    // The timer also runs after the connection has closed.
+    peer.write_all(&expensive).await.unwrap();
+    drop(peer);
+    assert_eq!(is_long_turn.recv().await, Some(true));
+}
+
 #[tokio::test]
 async fn only_the_expensive_requests_of_a_limited_share_are_served_in_long_turns() {
     let large_text = "x".repeat(LONG_TURN_BYTES + 1);
