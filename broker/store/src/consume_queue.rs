@@ -38,12 +38,14 @@ mod light_files;
 mod load;
 mod queue;
 mod unit;
+mod unreadable;
 
 use files::{OpenFileCache, QueueFlushState};
 use light::LightQueueIndex;
 pub use queue::ConsumeQueue;
 use queue::ConsumeQueueInner;
 pub(crate) use unit::CqUnit;
+use unreadable::QueueEnd;
 
 pub(crate) const UNIT: usize = 20;
 /// Queue flag: the queue refuses new records, because its topic is about to be deleted.
@@ -60,7 +62,7 @@ const MAX_FILLER_GAP: i64 = 4 << 20;
 /// The number of existing queue files that are sampled to determine the size of a queue file.
 const SIZE_SAMPLES: usize = 64;
 /// Size of the pages that the disk writes. A power cut can lose single pages.
-const PAGE: usize = 4096;
+const PAGE: usize = crate::fs::bad_block::PAGE_BYTES;
 /// If at least this many files have changed, they are synced with one `syncfs`, which is much
 /// faster than syncing each of them (0.37 s for 10,000 files).
 const SYNCFS_THRESHOLD: usize = 64;
@@ -634,16 +636,8 @@ impl ConsumeQueueStore {
         let count_in_file = ((file_start + self.file_size - position) / UNIT as u64) as usize;
         let count = count.min(count_before_tail).min(count_in_file);
 
-        let creates_missing_file = false;
-        let file = match self.file(queue, file_start, creates_missing_file) {
-            Ok(file) => file,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
-            Err(e) => return Err(e),
-        };
         let mut bytes = vec![0; count * UNIT];
-        let read_len = self
-            .disk
-            .read_at(&file, &mut bytes, position - file_start)?;
+        let read_len = self.read_file(queue, QueueEnd::Known, position, &mut bytes)?;
         let (units, _) = bytes[..read_len].as_chunks::<UNIT>();
         out.extend(units.iter().map(CqUnit::decode));
         Ok(())
@@ -774,6 +768,11 @@ impl ConsumeQueueStore {
 
     /// Removes a topic's queues and their directory.
     pub(crate) fn delete_topic(&self, topic: &str) -> Result<(), StoreError> {
+        // A thread that loads a queue may need `flush_state`, so wait for such threads first.
+        let slots = self.queues_by_topic.read().get(topic).cloned();
+        let all_slots = slots.iter().flat_map(BTreeMap::values);
+        let _load_guards = Vec::from_iter(all_slots.map(|slot| slot.end_if_empty.lock()));
+
         let mut flush_state = self.flush_state.lock();
         let Some(queues) = self.queues_by_topic.write().remove(topic) else {
             return Ok(());
@@ -783,7 +782,7 @@ impl ConsumeQueueStore {
             .lock()
             .retain(|(name, _), _| name != topic);
         for slot in queues.values() {
-            if let Some(queue) = slot.wait_if_loading() {
+            if let Some(queue) = slot.loaded.get() {
                 let mut inner = queue.inner.lock();
                 queue.deleted.store(true, Ordering::Release);
                 self.discard_units(&mut flush_state, queue, &mut inner, queue.max_offset());

@@ -1,4 +1,5 @@
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -33,6 +34,16 @@ pub enum StoreError {
     /// Records could not be read.
     #[error(transparent)]
     Read(#[from] ReadError),
+    /// Recovery needs a part of the log that the disk cannot read. Nothing was removed from the log.
+    /// See [`crate::StoppedLog::open_unreadable`].
+    #[error("the commit log is unreadable between the positions {} and {}", failed_read.start, failed_read.end)]
+    UnreadableLog {
+        /// The log positions of the read that has failed.
+        failed_read: Range<u64>,
+        /// The error of that read.
+        #[source]
+        source: Box<Self>,
+    },
     /// Another process has locked this directory, which is the directory of a store or of a commit
     /// log.
     #[error("the store {0} is in use by another process")]
@@ -95,7 +106,7 @@ impl StoreError {
     pub(crate) fn is_device_error(&self) -> bool {
         match self {
             Self::Io { source, .. } => is_device_error(source),
-            Self::Read(_) => true,
+            Self::Read(_) | Self::UnreadableLog { .. } => true,
             _ => false,
         }
     }

@@ -294,7 +294,9 @@ pub fn index(bytes: &[u8]) {
         // Bytes 36 to 39 hold the index count. Set it to a value from 1 to 32.
         content[36..40].copy_from_slice(&(i32::from(shape & 31) + 1).to_be_bytes());
     }
-    let written = fs::write(dir.path().join("20261121000000000"), &content);
+    let index_dir = dir.path().join("index");
+    let written = fs::create_dir(&index_dir)
+        .and_then(|()| fs::write(index_dir.join("20261121000000000"), &content));
     written.unwrap_or_else(|e| panic!("{e}"));
 
     let shutdown = match shape % 3 {
@@ -305,14 +307,7 @@ pub fn index(bytes: &[u8]) {
     let open = |shutdown| {
         let disk = Arc::new(RealDisk);
         let clock = Arc::new(SystemClock);
-        IndexService::open(
-            dir.path().to_owned(),
-            SLOTS,
-            MAX_INDEX,
-            disk,
-            clock,
-            shutdown,
-        )
+        IndexService::open(index_dir.clone(), SLOTS, MAX_INDEX, disk, clock, shutdown)
     };
     let Ok(service) = open(shutdown) else { return };
 
@@ -324,7 +319,7 @@ pub fn index(bytes: &[u8]) {
         assert!(positions.len() <= MAX_RESULTS);
     }
 
-    // New entries must be found, whatever the file contained.
+    // New entries must be found, unless the index knows that it needs a rebuild.
     let first_new_position = service.last_phy().unwrap_or(0);
     let last_new_position = first_new_position.saturating_add(NEW_ENTRY_COUNT - 1);
     let entries = (0..NEW_ENTRY_COUNT).map(|n| PendingIndexEntry {
@@ -335,25 +330,22 @@ pub fn index(bytes: &[u8]) {
     service.submit(entries);
 
     // A query returns the newest position first.
-    let find_newest = |service: &IndexService| {
+    let finds_newest = |service: &IndexService| {
         let begin = NEW_TIMESTAMP;
         let end = NEW_TIMESTAMP + 999;
-        let positions = service.query(NEW_KEY_HASH, MAX_RESULTS, begin, end, u64::MAX);
-        positions.unwrap_or_default().first().copied()
+        match service.query(NEW_KEY_HASH, MAX_RESULTS, begin, end, u64::MAX) {
+            Ok(positions) => positions.first() == Some(&last_new_position),
+            Err(_) => service.is_corrupted(),
+        }
     };
-    assert_eq!(
-        find_newest(&service),
-        Some(last_new_position),
-        "a new entry is found"
-    );
+    assert!(finds_newest(&service), "a new entry is found");
 
     let _ = service.write();
     let _ = service.sync();
     drop(service);
     if let Ok(reopened) = open(IndexShutdownKind::Clean) {
-        assert_eq!(
-            find_newest(&reopened),
-            Some(last_new_position),
+        assert!(
+            finds_newest(&reopened),
             "a new entry is found after a restart"
         );
 
@@ -363,8 +355,8 @@ pub fn index(bytes: &[u8]) {
     }
 }
 
-/// Decodes the input in three ways: as a table of queues without its checksum, as a file with two
-/// slots, and as the files `checkpoint` (the first 40 bytes) and `offsets` (the rest). The last two
+/// Decodes the input in three ways: as a table of queues without its checksum, as a slot of a state
+/// file, and as the files `checkpoint` (the first 40 bytes) and `offsets` (the rest). The last two
 /// files must be unchanged after they are written and read again.
 pub fn checkpoint(bytes: &[u8]) {
     let _ = queue_table::decode(bytes);

@@ -16,18 +16,20 @@
 //! yet. Such slots are repaired when the file is opened. Queries also search the entries that are
 //! not written yet, so a query finds every visible record.
 
+mod corruption;
 pub(crate) mod rebuild;
 
 use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use runtime::descriptors::{LongLivedFile, retry_on_shortage};
 use runtime::sync::Mutex;
 
+use self::corruption::{corruption, count_used_slots, is_corruption, marker_path};
 use crate::clock::Clock;
 use crate::commit_log::record::{i32_at, i64_at};
 use crate::error::StoreError;
@@ -158,6 +160,10 @@ impl IndexFileCapacity {
         HEADER + u64::from(self.hash_slots) * 4 + u64::from(self.max_entries) * ENTRY as u64
     }
 
+    fn slot_page_count(self) -> usize {
+        self.hash_slots.div_ceil(SLOTS_PER_PAGE) as usize
+    }
+
     fn entry_at(self, number: i32) -> u64 {
         HEADER + u64::from(self.hash_slots) * 4 + number as u64 * ENTRY as u64
     }
@@ -175,6 +181,8 @@ struct IndexFile {
     layout: IndexFileCapacity,
     header: IndexHeader,
     hash_slot_pages: Vec<Option<IndexHashSlotPage>>,
+    /// How many slots of each page have an entry. It is known before any slot is changed.
+    used_slots_by_page: OnceLock<Vec<u16>>,
     /// Encoded entries that are not in the file yet. The first one has the number
     /// [`Self::first_unwritten_entry_number`].
     unwritten_entries: Vec<u8>,
@@ -194,7 +202,10 @@ impl IndexFile {
         let file = open_or_create(&**disk, &path)
             .and_then(|f| disk.set_len(&f, layout.len()).map(|()| f))
             .map_err(|e| StoreError::io("create", &path, e))?;
-        Ok(Self::new(path, file, layout, header, disk))
+        Ok(Self {
+            used_slots_by_page: vec![0; layout.slot_page_count()].into(),
+            ..Self::new(path, file, layout, header, disk)
+        })
     }
 
     fn new(
@@ -212,6 +223,7 @@ impl IndexFile {
             layout,
             header,
             hash_slot_pages: Vec::new(),
+            used_slots_by_page: OnceLock::new(),
             unwritten_entries: Vec::new(),
             first_unwritten_entry_number,
             has_unwritten_changes: false,
@@ -267,26 +279,18 @@ impl IndexFile {
         let page_index = (slot / SLOTS_PER_PAGE) as usize;
         if self.hash_slot_pages.is_empty() {
             self.hash_slot_pages
-                .resize_with((self.layout.hash_slots as usize * 4).div_ceil(PAGE), || {
-                    None
-                });
+                .resize_with(self.layout.slot_page_count(), || None);
         }
 
-        let len = PAGE.min(self.layout.hash_slots as usize * 4 - page_index * PAGE);
-        let cached_page = &mut self.hash_slot_pages[page_index];
-        if cached_page.is_none() {
-            let mut bytes = Box::new([0; PAGE]);
-            self.disk.read_at(
-                &self.file,
-                &mut bytes[..len],
-                HEADER + (page_index * PAGE) as u64,
-            )?;
-            *cached_page = Some(IndexHashSlotPage {
+        if self.hash_slot_pages[page_index].is_none() {
+            let bytes = self.read_slot_page(page_index)?;
+            self.check_slot_page(page_index, &bytes[..])?;
+            self.hash_slot_pages[page_index] = Some(IndexHashSlotPage {
                 bytes,
                 dirty: false,
             });
         }
-        cached_page
+        self.hash_slot_pages[page_index]
             .as_mut()
             .ok_or_else(|| io::ErrorKind::NotFound.into())
     }
@@ -310,8 +314,13 @@ impl IndexFile {
     fn set_slot(&mut self, slot: u32, number: i32) -> io::Result<()> {
         let at = (slot % SLOTS_PER_PAGE) as usize * 4;
         let page = self.page(slot)?;
+        let was_unused = page.bytes[at..at + 4] == [0; 4];
         page.bytes[at..at + 4].copy_from_slice(&number.to_be_bytes());
         page.dirty = true;
+
+        if was_unused && let Some(counts) = self.used_slots_by_page.get_mut() {
+            counts[(slot / SLOTS_PER_PAGE) as usize] += 1;
+        }
         Ok(())
     }
 
@@ -448,48 +457,56 @@ impl IndexFile {
     }
 
     /// Returns an entry for `search`. Chains lead to lower numbers, so the entries before a written
-    /// entry are read together with it.
-    fn entry(&self, number: i32, search: &mut IndexSearch) -> io::Result<Option<IndexEntry>> {
-        if number >= self.first_unwritten_entry_number {
-            let start = (number - self.first_unwritten_entry_number) as usize * ENTRY;
-            return Ok(self
-                .unwritten_entries
-                .get(start..start + ENTRY)
-                .and_then(IndexEntry::decode));
+    /// entry are read together with it. So is the next entry, for [`Self::check_chain_entry`].
+    fn entry(&self, number: i32, search: &mut IndexSearch) -> io::Result<IndexEntry> {
+        let decode = |entries: &[u8], index: i32| {
+            let bytes = entries.get(index as usize * ENTRY..);
+            let entry = bytes.and_then(IndexEntry::decode);
+            entry.ok_or_else(|| corruption(format!("entry {number} is missing")))
+        };
+        let written_end = self.first_unwritten_entry_number;
+        if number >= written_end {
+            return decode(&self.unwritten_entries, number - written_end);
         }
 
         if !search.block_numbers.contains(&number) {
             let first_number = (number - ENTRIES_PER_QUERY_READ + 1).max(FIRST_ENTRY_NUMBER);
-            let block = &mut search.block;
-            block.resize((number - first_number + 1) as usize * ENTRY, 0);
-            let position = self.layout.entry_at(first_number);
-            let read_len = self.disk.read_at(&self.file, block, position)?;
-            block.truncate(read_len);
-            search.block_numbers = first_number..number + 1;
+            let numbers = first_number..written_end.min(number + 2);
+            search.block.resize(numbers.len() * ENTRY, 0);
+            self.read_exact(&mut search.block, self.layout.entry_at(first_number))?;
+            search.block_numbers = numbers;
             search.read_count += 1;
         }
-
-        let start = (number - search.block_numbers.start) as usize * ENTRY;
-        let bytes = search.block.get(start..start + ENTRY);
-        Ok(bytes.and_then(IndexEntry::decode))
-    }
-
-    /// Reads a slot without caching the slot's page. Use this for files that are no longer written.
-    fn peek_slot(&self, slot: u32) -> io::Result<i32> {
-        if let Some(Some(page)) = self.hash_slot_pages.get((slot / SLOTS_PER_PAGE) as usize) {
-            return Ok(self.checked_entry_number(
-                i32_at(&page.bytes[..], (slot % SLOTS_PER_PAGE) as usize * 4).unwrap_or(0),
-            ));
-        }
-        let mut bytes = [0; 4];
-        self.disk
-            .read_at(&self.file, &mut bytes, HEADER + u64::from(slot) * 4)?;
-        Ok(self.checked_entry_number(i32::from_be_bytes(bytes)))
+        decode(&search.block, number - search.block_numbers.start)
     }
 
     /// Returns the number of the newest entry in the slot of this key hash, or 0 if there is none.
+    /// Does not cache the slot's page.
     fn chain_head(&self, hash: i32) -> io::Result<i32> {
-        self.peek_slot(hash as u32 % self.layout.hash_slots)
+        if self.disk.file_len(&self.file)? < self.layout.len() {
+            return Err(corruption("the file has lost its end"));
+        }
+
+        let slot = hash as u32 % self.layout.hash_slots;
+        let page_index = (slot / SLOTS_PER_PAGE) as usize;
+        let at = (slot % SLOTS_PER_PAGE) as usize * 4;
+        let number = match self.hash_slot_pages.get(page_index) {
+            Some(Some(page)) => i32_at(&page.bytes[..], at).unwrap_or(0),
+            _ => {
+                let bytes = self.read_slot_page(page_index)?;
+                let number = i32_at(&bytes[..], at).unwrap_or(0);
+                // A used slot is checked together with the entry that it points to.
+                if number == 0 {
+                    self.check_slot_page(page_index, &bytes[..])?;
+                }
+                number
+            }
+        };
+
+        if !(0..self.header.next_entry_number).contains(&number) {
+            return Err(corruption(format!("hash slot {slot} is invalid")));
+        }
+        Ok(number)
     }
 
     /// Returns a view for reading the entries that are already written. Written entries do not
@@ -501,6 +518,7 @@ impl IndexFile {
             path: self.path.clone(),
             file: Arc::clone(&self.file),
             hash_slot_pages: Vec::new(),
+            used_slots_by_page: OnceLock::new(),
             unwritten_entries: Vec::new(),
             ..*self
         }
@@ -530,9 +548,8 @@ impl IndexFile {
         search.block_numbers = 0..0;
 
         while entry_number >= min_entry_number && search.positions.len() < max_count {
-            let Some(entry) = self.entry(entry_number, search)? else {
-                return Ok(0);
-            };
+            let entry = self.entry(entry_number, search)?;
+            self.check_chain_entry(entry_number, &entry, hash, search)?;
 
             // An entry holds only whole seconds, so the record was stored up to 999 ms after
             // `earliest_ms`.
@@ -540,7 +557,7 @@ impl IndexFile {
             let earliest_ms = self.header.begin_timestamp.saturating_add(time_diff_ms);
             let is_in_time_range =
                 earliest_ms.saturating_add(999) >= begin_ms && earliest_ms <= end_ms;
-            if entry.key_hash == hash && entry.phy_offset >= 0 && is_in_time_range {
+            if entry.key_hash == hash && is_in_time_range {
                 let phy_offset = entry.phy_offset as u64;
                 // The entries of one record follow each other, so search from the end.
                 let mut found_positions = search.positions.iter().rev();
@@ -548,21 +565,15 @@ impl IndexFile {
                     search.positions.push(phy_offset);
                 }
             }
-
-            // A valid link leads to an older entry, which has a lower number. Stop at an invalid
-            // link, so that a damaged chain cannot cause an endless loop.
-            if entry.previous_entry_in_slot >= entry_number {
-                return Ok(0);
-            }
-            entry_number = self.checked_entry_number(entry.previous_entry_in_slot);
+            entry_number = entry.previous_entry_in_slot;
         }
         Ok(entry_number)
     }
 
     /// Repairs the file after an unclean shutdown, by rebuilding the hash chains from the entries.
     ///
-    /// If `trusted_until` is `None`, the chains are rebuilt only if a slot points to an entry that
-    /// the header does not count. After a power loss or a truncation, the caller passes a log
+    /// If `trusted_until` is `None`, the chains are rebuilt only if the slots contradict the
+    /// header. After a power loss or a truncation, the caller passes a log
     /// position in `trusted_until`. The chains are then always rebuilt, and only the entries of
     /// records below that position are kept.
     fn repair(&mut self, trusted_until: Option<u64>) -> io::Result<()> {
@@ -573,10 +584,15 @@ impl IndexFile {
         self.disk.read_at(&self.file, &mut slots, HEADER)?;
         let count = self.header.next_entry_number;
         let is_out_of_range = |slot: &[u8; 4]| !(0..count).contains(&i32::from_be_bytes(*slot));
-        if trusted_until.is_none() && !slots.as_chunks().0.iter().any(is_out_of_range) {
+        let matches_header = || {
+            !slots.as_chunks().0.iter().any(is_out_of_range)
+                && count_used_slots(&slots) as i64 >= i64::from(self.header.hash_slot_count)
+        };
+        if trusted_until.is_none() && matches_header() {
             return Ok(());
         }
         tracing::warn!(path = %self.path.display(), entries = count - 1, "an index file is incomplete, rebuilding its chains");
+        self.used_slots_by_page = OnceLock::new();
         self.rebuild_chains(&mut slots, trusted_until)?;
 
         self.first_unwritten_entry_number = self.header.next_entry_number;
@@ -627,7 +643,7 @@ impl IndexFile {
                 // The log positions of a file's entries never decrease. If a crash has lost a page
                 // of the file, the entries in that page read as position 0, which breaks this
                 // order.
-                let is_lost = entry.phy_offset < last_phy_offset;
+                let is_lost = entry.phy_offset < last_phy_offset || entry.is_zeroed();
                 let is_untrusted =
                     trusted_until.is_some_and(|limit| entry.phy_offset >= limit as i64);
                 if is_lost || is_untrusted {
@@ -763,6 +779,9 @@ pub(crate) struct IndexService {
     /// The log position of the last indexed record, or `u64::MAX` if the index is empty.
     last_indexed_phy_offset: AtomicU64,
     last_indexed_timestamp: AtomicI64,
+    /// This flag and [`generation`](field@Self::generation) change only under the lock of the files.
+    is_corrupted: AtomicBool,
+    generation: AtomicU64,
 }
 
 impl IndexService {
@@ -795,8 +814,20 @@ impl IndexService {
                 IndexShutdownKind::Killed => file.repair(None),
                 IndexShutdownKind::PowerLost(trusted_until) => file.repair(Some(trusted_until)),
             };
-            repair_result.map_err(|e| StoreError::io("repair", &file.path, e))?;
+            match repair_result.map_err(|e| StoreError::io("repair", &file.path, e)) {
+                Err(error) if error.is_device_error() => {
+                    remove_damaged_file(&*disk, &file.path, &error)?;
+                    active = sealed.pop();
+                }
+                result => result?,
+            }
         }
+        let has_zeroed_header = sealed.iter().any(|file| file.header.is_empty());
+        let marker = marker_path(&dir);
+        let is_marked = disk
+            .exists(&marker)
+            .map_err(|e| StoreError::io("look at", marker, e))?;
+
         let files = IndexFileSet {
             sealed: sealed.into_iter().map(Arc::new).collect(),
             active,
@@ -812,6 +843,8 @@ impl IndexService {
             files: Mutex::new(files),
             last_indexed_phy_offset: AtomicU64::new(u64::MAX),
             last_indexed_timestamp: AtomicI64::new(0),
+            is_corrupted: AtomicBool::new(is_marked || has_zeroed_header),
+            generation: AtomicU64::new(0),
         };
 
         // Find the last indexed record in the newest file that has entries.
@@ -874,7 +907,13 @@ impl IndexService {
     fn catch_up_locked(&self, files: &mut IndexFileSet) -> Result<(), StoreError> {
         let batch = std::mem::take(&mut *self.pending_entries.lock());
         for (i, entry) in batch.iter().enumerate() {
-            if let Err(e) = self.put(files, entry) {
+            // The rebuild of a corrupted index takes the keys from the log.
+            if self.is_corrupted() {
+                break;
+            }
+
+            let result = self.put(files, entry);
+            if let Err(e) = result.or_else(|error| self.absorb_corruption(files, error)) {
                 // Keep the remaining entries, in order, for the next attempt.
                 let mut pending = self.pending_entries.lock();
                 let newer = std::mem::take(&mut *pending);
@@ -978,12 +1017,13 @@ impl IndexService {
     pub(crate) fn write(&self) -> Result<(), StoreError> {
         let mut files = self.files.lock();
         self.catch_up_locked(&mut files)?;
-        match &mut files.active {
-            Some(active) => active
+        let result = match &mut files.active {
+            Some(active) if !self.is_corrupted() => active
                 .write()
                 .map_err(|e| StoreError::io("write", &active.path, e)),
-            None => Ok(()),
-        }
+            _ => Ok(()),
+        };
+        result.or_else(|error| self.absorb_corruption(&files, error))
     }
 
     pub(crate) fn sync(&self) -> Result<(), StoreError> {
@@ -1006,7 +1046,7 @@ impl IndexService {
 
     /// Returns the log positions of up to `max_count` records that have this key hash and were
     /// stored in the time range `begin_ms..=end_ms`, newest first. Only positions before
-    /// `position_limit` are returned.
+    /// `position_limit` are returned. Fails if the index is corrupted.
     pub(crate) fn query(
         &self,
         hash: i32,
@@ -1022,7 +1062,15 @@ impl IndexService {
             end_ms,
             position_limit,
         };
-        self.query_within(query, MAX_QUERY_READS)
+
+        let generation = self.generation();
+        let result = self.query_within(query, MAX_QUERY_READS);
+        if let Err(error) = &result
+            && is_corruption(error)
+        {
+            self.report_corruption(generation, error)?;
+        }
+        result
     }
 
     /// Runs `query`, but begins no further file after `max_reads` reads. The result then has only
@@ -1052,6 +1100,11 @@ impl IndexService {
         // meanwhile, and new messages are refused if the index falls too far behind.
         let mut files = self.files.lock();
         self.catch_up_locked(&mut files)?;
+        if self.is_corrupted() {
+            let text = format!("{} awaits its rebuild", self.dir.display());
+            return Err(StoreError::Damaged(text));
+        }
+
         let mut rest_of_active_file = None;
         if let Some(active) = files.active.as_ref().filter(|f| is_relevant(f)) {
             let first_unwritten = active.first_unwritten_entry_number;
@@ -1083,12 +1136,16 @@ impl IndexService {
     }
 
     /// Removes the index entries of all records at or past the log position `position`, because the
-    /// log is being truncated there.
+    /// log is being truncated there. Call [`Self::prepare_truncation`] first.
     pub(crate) fn truncate_to(&self, position: u64) -> Result<(), StoreError> {
         let mut files = self.files.lock();
         self.pending_entries
             .lock()
             .retain(|entry| entry.phy_offset < position);
+        self.generation.fetch_add(1, Ordering::AcqRel);
+        if self.is_corrupted() {
+            return Ok(());
+        }
 
         // Delete the newest files as long as all their entries are at or past `position`. Only the
         // newest file is *active* (writable), so after each deletion the next older file becomes
@@ -1204,6 +1261,7 @@ impl IndexService {
             }
         }
 
+        self.forget_former_files();
         self.last_indexed_phy_offset
             .store(u64::MAX, Ordering::Release);
         Ok(())
@@ -1250,17 +1308,21 @@ fn open_index_files(
             Ok(Some(file)) => files.push(file),
             // The file's size does not match `layout`.
             Ok(None) => {}
-            // Remove a damaged or unreadable file. Its entries are rebuilt from the log.
             Err(error) if matches!(error, StoreError::Damaged(_)) || error.is_device_error() => {
-                let text = crate::error::error_chain(&error);
-                tracing::warn!(text, "the file is removed");
-                disk.remove_file(&path)
-                    .map_err(|e| StoreError::io("remove", path, e))?;
+                remove_damaged_file(&**disk, &path, &error)?;
             }
             Err(error) => return Err(error),
         }
     }
     Ok(files)
+}
+
+/// Removes a damaged or unreadable file at startup. Recovery rebuilds its entries from the log.
+fn remove_damaged_file(disk: &dyn Disk, path: &Path, cause: &StoreError) -> Result<(), StoreError> {
+    let text = crate::error::error_chain(cause);
+    tracing::warn!(text, "the file is removed");
+    disk.remove_file(path)
+        .map_err(|e| StoreError::io("remove", path, e))
 }
 
 pub(crate) fn index_dir(root: &Path) -> PathBuf {
@@ -1270,8 +1332,7 @@ pub(crate) fn index_dir(root: &Path) -> PathBuf {
 #[cfg(test)]
 mod tests {
     use std::io::IoSlice;
-    use std::sync::atomic::AtomicBool;
-    use std::sync::{OnceLock, Weak};
+    use std::sync::Weak;
 
     use super::*;
     use crate::clock::SystemClock;

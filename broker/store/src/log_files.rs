@@ -22,6 +22,7 @@ use crate::commit_log::segment::{CommitLogSegments, common_size, file_name, numb
 use crate::commit_log::verify::{CorruptedRecords, LogVerifier, ReadAt, verify_log};
 use crate::error::StoreError;
 use crate::fs::disk::{RealDisk, read_full_at, write_all_at};
+use crate::fs::slot_file::DoubleBufferedFile;
 use crate::recovery::checkpoint::{CheckpointReadResult, CrashRecoveryCheckpoint};
 use crate::recovery::flush_mark::SavedCommitLogFlushState;
 
@@ -113,9 +114,10 @@ impl ReadOnlyCommitLog {
 
         // A dledger log is recognized by the name of its directory or, at a custom path, by its
         // file `compacted`.
+        let has_compacted_file = DoubleBufferedFile::exists(&dir.join(COMPACTED_FILE));
         Ok(Self {
             root: root.to_owned(),
-            is_dledger: member_dirs.contains(&dir) || dir.join(COMPACTED_FILE).exists(),
+            is_dledger: member_dirs.contains(&dir) || has_compacted_file,
             dir,
         })
     }

@@ -151,7 +151,7 @@ fn known_min_end(
             Some(offsets) => offsets
                 .dispatched_phy_offset
                 .max(previous_stop.flushed_offset),
-            None => end_of_own_records(log, min_end_by_files.saturating_sub(1))
+            None => end_of_last_files(log, min_end_by_files)
                 .map_err(|e| StoreError::io("read", log.dir(), e))?,
         };
         return Ok(known_end.max(min_end_by_files));
@@ -186,6 +186,18 @@ fn known_frames_end(
 
     let synced_by_offsets = saved_offsets.map_or(0, |offsets| offsets.dispatch_synced_phy_offset);
     previous_stop.flushed_offset.max(synced_by_offsets)
+}
+
+/// Returns the highest [`end_of_own_records`] of the files that end at or after `position`. These can
+/// be several files, because the first record of a file may be corrupted too.
+fn end_of_last_files(log: &CommitLogSegments, position: u64) -> io::Result<u64> {
+    for segment in log.all().iter().rev().take_while(|s| s.end() >= position) {
+        let end = end_of_own_records(log, segment.base_offset)?;
+        if end > segment.base_offset {
+            return Ok(end);
+        }
+    }
+    Ok(0)
 }
 
 /// Returns the end of the records that this broker has written to the file that begins at `start`.
@@ -683,7 +695,7 @@ impl Recovery<'_> {
             return Ok(queue_table::QueueTable::default());
         }
         let path = self.config.root.join(QUEUE_TABLE);
-        queue_table::read(&path).map_err(|e| StoreError::io("read", path, e))
+        queue_table::read(&*self.log.disk, &path).map_err(|e| StoreError::io("read", path, e))
     }
 
     /// Tells each queue which entries it must have for the records before the log position
@@ -736,6 +748,8 @@ impl Recovery<'_> {
         {
             tracing::warn!("index files are missing, rebuilding the index from the log");
             index.clear(expected_files)?;
+            let directory = crate::index::index_dir(&self.config.root);
+            self.log.corrupted_ranges.note_repaired_file(&directory);
         }
         Ok(())
     }
@@ -752,12 +766,16 @@ impl Recovery<'_> {
         } else {
             log_start
         };
-        scan(
+        let scan_end = scan(
             self.log,
             scan_start,
             plan.queue_start,
             |position, record, _| self.index_record(plan, position, record),
         )?;
+
+        // A scan cannot get past a corrupted Raft frame.
+        let unread_range = scan_end..plan.queue_start;
+        self.log.corrupted_ranges.mark_skipped(unread_range);
         Ok(())
     }
 
@@ -905,6 +923,7 @@ impl Recovery<'_> {
         if let Some(index) = self.index {
             ignore_disk_full(index.catch_up())?;
             if index.last_phy().is_some_and(|last| last >= confirm_offset) {
+                index.prepare_truncation(confirm_offset)?;
                 index.truncate_to(confirm_offset)?;
             }
         }

@@ -35,7 +35,8 @@
 //!    compacted. Appends update this data.
 //!
 //! The store's other mutexes are leaves: none of the six locks is taken while one of them is held.
-//! The exception is the rebuild of an index, whose own two mutexes come before all six.
+//! The exceptions are the rebuild of an index and the dispatch of skipped records, whose own mutexes
+//! come before all six.
 //!
 //! ## Who changes which position
 //!
@@ -116,6 +117,7 @@ mod rebuild;
 mod repair;
 mod retention;
 mod scrub;
+mod skipped;
 pub(crate) mod stall;
 pub(crate) mod stopped_log;
 mod verified_units;
@@ -136,7 +138,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use runtime::sync::{Condvar, Mutex, ReentrantMutex, RwLock};
+use runtime::sync::{Condvar, Mutex, MutexGuard, ReentrantMutex, RwLock};
 use runtime::thread::JoinHandle;
 use smallvec::SmallVec;
 
@@ -358,6 +360,7 @@ struct StoreThreadSignals {
     dispatch: WakeSignal,
     preallocate: WakeSignal,
     clean: WakeSignal,
+    rebuild: WakeSignal,
     stop: AtomicBool,
 }
 
@@ -508,6 +511,7 @@ pub struct MessageStore {
     pub(crate) cold_read_buffers: ColdReadBufferPool,
     pub(crate) filter_throttle: FilterThrottle,
     index_rebuilds: rebuild::IndexRebuilds,
+    skipped_records: skipped::SkippedRecords,
     pub(crate) counters: StoreCounters,
     pub(crate) usable_ram_bytes: u64,
     boot_timestamp: i64,
@@ -528,6 +532,10 @@ struct CheckpointWriter {
     files: StoreCheckpointFiles,
     recovery_checkpoint: CrashRecoveryCheckpoint,
     since_last_sync: Stopwatch,
+    /// Whether the table of queues is missing or leaves out a topic. A sync is then due at once.
+    is_queue_table_incomplete: bool,
+    /// A topic whose queues the saved checkpoint does not expect to exist.
+    excluded_topic: Option<String>,
     /// The log position of the newest record that the index contained when the index was last
     /// written.
     index_written_phy_offset: Option<u64>,
@@ -563,6 +571,7 @@ impl MessageStore {
             RecoveredStoreComponents::open(&config, &clock, &(Arc::clone(&disk) as _))?;
         let store = Arc::new(Self::from_components(components, config, clock, disk));
 
+        store.load_skipped_ranges()?;
         store.check_disk();
         if store.config.spawns_background_threads {
             store.start_threads()?;
@@ -719,6 +728,7 @@ impl MessageStore {
             cold_read_buffers: ColdReadBufferPool::default(),
             filter_throttle: FilterThrottle::default(),
             index_rebuilds: rebuild::IndexRebuilds::default(),
+            skipped_records: skipped::SkippedRecords::default(),
             counters: StoreCounters::default(),
             usable_ram_bytes,
             boot_timestamp,
@@ -731,6 +741,9 @@ impl MessageStore {
                 files: checkpoint_files,
                 recovery_checkpoint,
                 since_last_sync: Stopwatch::start(),
+                is_queue_table_incomplete: !recovery_result.was_recovery_checkpoint_valid
+                    && log_end > 0,
+                excluded_topic: None,
                 index_written_phy_offset: None,
                 dispatch_synced_phy_offset: recovery_result.dispatch_synced_phy_offset,
             }),
@@ -751,7 +764,7 @@ impl MessageStore {
         }
     }
 
-    /// Starts the store's five background threads.
+    /// Starts the store's six background threads.
     ///
     /// The arguments of `spawn_thread` are the thread's name, the signal that wakes the thread, the
     /// longest time that the thread sleeps, and the function that it runs after each wakeup.
@@ -796,6 +809,13 @@ impl MessageStore {
                 .clean_resource_interval
                 .min(Duration::from_secs(1)),
             MessageStore::clean_round,
+        )?;
+
+        self.spawn_thread(
+            "store-rebuild",
+            |signals| &signals.rebuild,
+            Duration::from_secs(1),
+            MessageStore::rebuild_round,
         )
     }
 
@@ -1215,8 +1235,9 @@ impl MessageStore {
     pub fn delete_topic(&self, topic: &str) -> Result<(), StoreError> {
         self.delete_light_queues(topic, u64::MAX)?;
         self.save_offsets(false)?;
-        let mut checkpoint = self.checkpoint.lock();
-        self.save_checkpoint_without_queues(&mut checkpoint)?;
+
+        let has_queues = |_: &CheckpointWriter| !self.queues.queues_of(topic).is_empty();
+        let _checkpoint = self.lock_checkpoint_without_topic(topic, has_queues)?;
         self.record_topic_deletion();
         self.queues.delete_topic(topic)
     }
@@ -1276,12 +1297,14 @@ impl MessageStore {
             return Ok(());
         }
 
-        // Restarting the queue removes its files. So first save a recovery checkpoint that expects
-        // no queues. Otherwise a recovery after a crash would report these files as lost.
-        let mut checkpoint_writer = self.checkpoint.lock();
-        if queue.has_files() {
-            self.save_checkpoint_without_queues(&mut checkpoint_writer)?;
-        }
+        // Restarting the queue removes its files. Callers restart the queues of a topic one after
+        // another, and one checkpoint serves them all, because they have no record after `position`.
+        let needs_checkpoint = |writer: &CheckpointWriter| {
+            let is_excluded = writer.excluded_topic.as_deref() == Some(topic)
+                && position <= writer.recovery_checkpoint.queue_table_end_phy_offset;
+            queue.has_files() && !is_excluded
+        };
+        let checkpoint_writer = self.lock_checkpoint_without_topic(topic, needs_checkpoint)?;
 
         // Check again under the locks, because a record may have been appended meanwhile.
         let result = {
@@ -1321,10 +1344,38 @@ impl MessageStore {
         Ok(!has_pending_appends && !self.queues.has_record_from(queue, position)?)
     }
 
-    /// Saves a recovery checkpoint with a queue count of 0, and removes the table of queues.
-    ///
-    /// Call this before removing queue files. Without this call, a crash before the next checkpoint
-    /// would make recovery treat the removed files as lost.
+    /// Locks the checkpoint, so that the caller can remove queue files of `topic`. If `is_needed`,
+    /// first saves a checkpoint and a table of queues that leave out this topic. Otherwise a
+    /// recovery after a crash would treat the removed files as lost.
+    fn lock_checkpoint_without_topic(
+        &self,
+        topic: &str,
+        is_needed: impl FnOnce(&CheckpointWriter) -> bool,
+    ) -> Result<MutexGuard<'_, CheckpointWriter>, StoreError> {
+        let mut checkpoint = self.checkpoint.lock();
+        if !is_needed(&checkpoint) {
+            return Ok(checkpoint);
+        }
+
+        let force_sync = true;
+        match self.write_checkpoint(&mut checkpoint, force_sync, Some(topic)) {
+            Ok(()) => checkpoint.is_queue_table_incomplete = true,
+            // Queues must be removable even if the disk is too full for a new table.
+            Err(error) if error.is_retryable() => {
+                self.save_checkpoint_without_queues(&mut checkpoint)?;
+            }
+            Err(error) => {
+                // `poison` calls the store's listeners, which may shut the store down.
+                drop(checkpoint);
+                self.poison(error_chain(&error));
+                return Err(error);
+            }
+        }
+        checkpoint.excluded_topic = Some(topic.to_owned());
+        Ok(checkpoint)
+    }
+
+    /// Saves a recovery checkpoint that expects no queue at all. This needs no disk space.
     fn save_checkpoint_without_queues(
         &self,
         checkpoint: &mut CheckpointWriter,
@@ -1336,6 +1387,16 @@ impl MessageStore {
             .files
             .write(&checkpoint.recovery_checkpoint)
             .map_err(|e| StoreError::io("write", path, e))?;
+        self.remove_queue_table_until_sync(checkpoint)
+    }
+
+    /// Removes the table of queues. The next round of the dispatch thread saves a new one.
+    fn remove_queue_table_until_sync(
+        &self,
+        checkpoint: &mut CheckpointWriter,
+    ) -> Result<(), StoreError> {
+        checkpoint.is_queue_table_incomplete = true;
+        checkpoint.excluded_topic = None;
         remove_queue_table(&*self.disk, &self.config)
     }
 
@@ -1430,6 +1491,7 @@ impl MessageStore {
             &self.signals.dispatch,
             &self.signals.preallocate,
             &self.signals.clean,
+            &self.signals.rebuild,
         ] {
             signal.raise();
         }

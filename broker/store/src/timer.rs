@@ -237,6 +237,15 @@ impl CompactTimerIndexEntry {
     }
 }
 
+/// Adds `entry` to the loaded entries of its due time. The list grows by a sixteenth instead of
+/// doubling, because users' shares of memory allow for only that much spare capacity.
+fn push_loaded(entries: &mut Vec<CompactTimerIndexEntry>, entry: &TimerIndexEntry) {
+    if entries.len() == entries.capacity() {
+        entries.reserve_exact(entries.len() / 16 + 1);
+    }
+    entries.push(CompactTimerIndexEntry::new(entry));
+}
+
 /// An in-memory summary of the index file of one period.
 #[derive(Default)]
 struct TimerIndexPeriodFile {
@@ -606,7 +615,7 @@ impl TimerIndex {
                     .loaded_entries_by_due_ms
                     .entry(entry.due_ms)
                     .or_default();
-                entries_at_due_time.push(CompactTimerIndexEntry::new(entry));
+                push_loaded(entries_at_due_time, entry);
             }
         }
         Ok(())
@@ -823,10 +832,7 @@ impl TimerIndex {
         let mut entries_by_due: BTreeMap<i64, Vec<CompactTimerIndexEntry>> = BTreeMap::new();
         self.visit_file_entries(period_start, |entry| {
             if entry.due_ms >= self.delivered_until_ms {
-                entries_by_due
-                    .entry(entry.due_ms)
-                    .or_default()
-                    .push(CompactTimerIndexEntry::new(&entry));
+                push_loaded(entries_by_due.entry(entry.due_ms).or_default(), &entry);
             }
         })?;
 

@@ -40,6 +40,8 @@ pub struct CorruptionReport {
     /// A description of the latest loss, with the file. It also names the topic, the queue and the
     /// offset of the record if they can still be read.
     pub latest_loss: Option<String>,
+    /// The latest file or directory that was repaired, rebuilt or replaced because it was corrupted.
+    pub latest_repaired_file: Option<PathBuf>,
     /// The number of consume queue entries that were corrupted, and were rebuilt from the log.
     pub rebuilt_queue_entry_count: u64,
     /// How often a corrupted index was rebuilt from the log. That is the key index, the timer index
@@ -64,15 +66,15 @@ struct Entry {
     path: PathBuf,
     found_at: Instant,
     is_lost: bool,
-    /// Whether a scan has skipped the range, so that its records are missing from their queues.
-    has_left_gaps: bool,
 }
 
 #[derive(Default)]
 pub(crate) struct CorruptedRanges {
     entries_by_start: Mutex<BTreeMap<u64, Entry>>,
-    /// Whether any range awaits repair whose records are missing from their queues, because a scan
-    /// has skipped the range. Readers check this flag without taking the lock.
+    /// The ranges that a scan has skipped, in the order of the log. Their records may be missing from
+    /// their queues and indexes, even after the repair.
+    skipped: Mutex<Vec<Range<u64>>>,
+    /// Whether there are skipped ranges. Readers check this flag without taking the lock.
     has_pending_gaps: AtomicBool,
     /// Set once a task repairs the ranges. Until then, readers skip them instead of waiting.
     listener: OnceLock<CorruptionListener>,
@@ -83,6 +85,8 @@ pub(crate) struct CorruptedRanges {
     wait_count: AtomicU64,
     /// The range of the latest read that has failed, until the repair task examines it.
     failed_read: Mutex<Option<Range<u64>>>,
+    /// Held while a failed read is examined, so that another thread can wait for the result.
+    pub(crate) examination_lock: Mutex<()>,
 }
 
 impl CorruptedRanges {
@@ -101,7 +105,6 @@ impl CorruptedRanges {
                 path: path.to_owned(),
                 found_at: runtime::time::now(),
                 is_lost: false,
-                has_left_gaps: false,
             };
             entries.insert(range.start, entry);
             true
@@ -116,8 +119,8 @@ impl CorruptedRanges {
         }
     }
 
-    /// Tells the repair task that the disk has failed to read a part of `range`. Does nothing if a
-    /// listed range may be the cause.
+    /// Tells the repair task that the disk has failed to read a part of `range`. If a range that
+    /// awaits repair may be the cause, only counts the reader as waiting.
     #[cold]
     pub(crate) fn report_failed_read(&self, range: Range<u64>) {
         let is_explained = self
@@ -125,9 +128,13 @@ impl CorruptedRanges {
             .lock()
             .range(..range.end)
             .next_back()
-            .is_some_and(|(_, entry)| entry.end > range.start);
-        if !is_explained && let Some(listener) = self.listener.get() {
-            *self.failed_read.lock() = Some(range);
+            .is_some_and(|(_, entry)| entry.end > range.start && !entry.is_lost);
+        if is_explained && self.are_reads_held() {
+            return self.count_wait();
+        }
+
+        *self.failed_read.lock() = Some(range);
+        if let Some(listener) = self.listener.get() {
             listener();
         }
     }
@@ -155,8 +162,15 @@ impl CorruptedRanges {
             return RangeState::Lost;
         }
 
-        self.wait_count.fetch_add(1, Ordering::Relaxed);
+        self.count_wait();
         RangeState::AwaitingRepair
+    }
+
+    /// Counts a read that has failed on a listed range, provided that readers wait for repairs.
+    pub(crate) fn count_wait(&self) {
+        if self.are_reads_held() {
+            self.wait_count.fetch_add(1, Ordering::Relaxed);
+        }
     }
 
     pub(crate) fn wait_count(&self) -> u64 {
@@ -168,25 +182,81 @@ impl CorruptedRanges {
         self.listener.get().is_some()
     }
 
-    /// Whether a filler in a queue may stand for a record that awaits repair.
+    /// Whether a queue or an index may lack a record that is, or may still be, repaired.
     pub(crate) fn has_pending_gaps(&self) -> bool {
         self.has_pending_gaps.load(Ordering::Acquire) && self.are_reads_held()
     }
 
-    /// The total length of the ranges that a scan has skipped.
-    pub(crate) fn skipped_bytes(&self) -> u64 {
+    /// Whether a part of `range` is neither repaired nor given up.
+    pub(crate) fn awaits_repair(&self, range: &Range<u64>) -> bool {
         let entries = self.entries_by_start.lock();
-        let skipped = entries.iter().filter(|(_, entry)| entry.has_left_gaps);
-        skipped.map(|(start, entry)| entry.end - start).sum()
+        let mut earlier = entries.range(..range.end);
+        earlier.any(|(_, entry)| entry.end > range.start && !entry.is_lost)
     }
 
-    /// Records that a scan has skipped the ranges that begin within `starts`.
-    pub(crate) fn mark_skipped(&self, starts: Range<u64>) {
-        self.change(|entries| {
-            for (_, entry) in entries.range_mut(starts) {
-                entry.has_left_gaps = true;
+    /// The ranges that a scan has skipped, in the order of the log.
+    pub(crate) fn skipped(&self) -> Vec<Range<u64>> {
+        self.skipped.lock().clone()
+    }
+
+    /// The total length of the ranges that a scan has skipped.
+    pub(crate) fn skipped_bytes(&self) -> u64 {
+        let skipped = self.skipped.lock();
+        skipped.iter().map(|range| range.end - range.start).sum()
+    }
+
+    /// Records that a scan has skipped the records in `range`, if it has any.
+    pub(crate) fn mark_skipped(&self, range: Range<u64>) {
+        self.change_skipped(|skipped| {
+            let covers = |other: &Range<u64>| other.start <= range.start && range.end <= other.end;
+            if range.is_empty() || skipped.iter().any(covers) {
+                return;
+            }
+            let index = skipped.partition_point(|other| other.start < range.start);
+            skipped.insert(index, range);
+
+            // No range may be forgotten, but a range may include records that were not skipped.
+            if skipped.len() > MAX_CORRUPTED_RANGES {
+                let second = skipped.remove(1);
+                skipped[0].end = skipped[0].end.max(second.end);
             }
         });
+    }
+
+    /// Records that a rebuild has skipped the corrupted `range`, unless that range is given up. This
+    /// can happen until the repair task has started, because readers do not wait for it.
+    pub(crate) fn mark_skipped_if_repairable(&self, range: &Range<u64>) {
+        if self.awaits_repair(range) {
+            self.mark_skipped(range.clone());
+        }
+    }
+
+    /// Records that the queues have all records of these [skipped](Self::skipped) ranges again.
+    pub(crate) fn mark_dispatched(&self, ranges: &[Range<u64>]) {
+        self.change_skipped(|skipped| skipped.retain(|range| !ranges.contains(range)));
+    }
+
+    /// Forgets the ranges from `position` on, because the log is truncated there.
+    pub(crate) fn truncate(&self, position: u64) {
+        self.remove(position..u64::MAX);
+        if let Some(listed) = self.around(position) {
+            let rest = listed.start..position;
+            self.replace(listed.start, &[rest]);
+        }
+
+        self.change_skipped(|skipped| {
+            skipped.retain_mut(|range| {
+                range.end = range.end.min(position);
+                range.start < range.end
+            });
+        });
+    }
+
+    fn change_skipped(&self, change: impl FnOnce(&mut Vec<Range<u64>>)) {
+        let mut skipped = self.skipped.lock();
+        change(&mut skipped);
+        self.has_pending_gaps
+            .store(!skipped.is_empty(), Ordering::Release);
     }
 
     /// Lets readers skip the range that begins at `start`.
@@ -220,14 +290,12 @@ impl CorruptedRanges {
     }
 
     fn change<T>(&self, change: impl FnOnce(&mut BTreeMap<u64, Entry>) -> T) -> T {
-        let mut entries = self.entries_by_start.lock();
-        let result = change(&mut entries);
-        let has_pending_gaps = entries
-            .values()
-            .any(|entry| entry.has_left_gaps && !entry.is_lost);
-        self.has_pending_gaps
-            .store(has_pending_gaps, Ordering::Release);
-        result
+        change(&mut self.entries_by_start.lock())
+    }
+
+    /// Makes the report name `path` as the latest repaired file.
+    pub(crate) fn note_repaired_file(&self, path: &Path) {
+        self.totals.lock().latest_repaired_file = Some(path.to_owned());
     }
 
     /// Updates the counters of the report.

@@ -605,8 +605,12 @@ impl RaftFramePositionIndex {
         if next_segment_index < segment_count {
             segment.relative_frame_offsets = None;
         }
-        let last_frame = frame_at(&self.commit_log, last_position)?.filter(|_| has_frames);
-        let position = last_frame.map_or(last_position, |frame| frame.end());
+        let position = if has_frames && let Some(frame) = frame_at(&self.commit_log, last_position)?
+        {
+            frame.end()
+        } else {
+            last_position
+        };
         Ok(Some(FrameLocation::At(position)))
     }
 

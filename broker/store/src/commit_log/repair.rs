@@ -12,8 +12,9 @@ use std::sync::Arc;
 use crate::commit_log::record::{self, HeaderCheck};
 use crate::commit_log::scan::with_verifier;
 use crate::commit_log::segment::{CommitLogSegment, CommitLogSegments, PAGE};
-use crate::commit_log::verify::{LogVerifier, MAX_ITEM_BYTES, ReadAt, read_slice};
+use crate::commit_log::verify::{LogVerifier, MAX_ITEM_BYTES, ReadAt, Span, read_slice};
 use crate::error::{StoreError, is_device_error};
+use crate::fs::bad_block::is_unreadable;
 
 /// The number of bytes after a corrupted range that are compared with another member's log.
 const ANCHOR_BYTES: u64 = 64 << 10;
@@ -23,6 +24,8 @@ const MAX_STEP_BYTES: u64 = MAX_ITEM_BYTES + (1 << 20);
 const MIN_REST_BYTES: u64 = 1 << 20;
 /// If one search finds more unreadable pages, the whole disk is taken to be failing.
 const MAX_UNREADABLE_PAGES: usize = 256;
+/// How many unreadable pages of one failed read are examined.
+const EXAMINED_PAGES: usize = 4;
 
 /// The next step of a repair: which bytes of another member's log it needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,6 +49,11 @@ impl RepairPlan {
     /// Whether the disk has failed to read a part of the range. That part may become readable again.
     pub fn is_unreadable(&self) -> bool {
         self.pages_to_replace().next().is_some()
+    }
+
+    /// Whether the repair overwrites an unreadable page that ends after `position`.
+    pub(crate) fn replaces_page_past(&self, position: u64) -> bool {
+        self.pages_to_replace().any(|page| page.end > position)
     }
 
     /// The unreadable pages that overlap the corrupted range.
@@ -178,8 +186,32 @@ impl LogRepairer<'_> {
         }
     }
 
+    /// Returns the pages in `range`, or shortly after it, that the disk cannot read.
+    pub(crate) fn unreadable_pages(&self, range: Range<u64>) -> io::Result<Vec<Range<u64>>> {
+        let ((), pages) =
+            self.with_tolerant_verifier(|verifier| verifier.bytes(range).map(drop))?;
+        Ok(pages)
+    }
+
+    /// Plans the repair of the unreadable block on which a read of `range` has failed. Returns `None`
+    /// if the error does not repeat, or if the rest of the disk fails too.
+    pub(crate) fn plan_for_failed_read(&self, range: Range<u64>) -> Option<RepairPlan> {
+        let pages = self.unreadable_pages(range).ok()?;
+
+        // Bytes that are zeros anyway seem intact, so they have no plan. If a page has none because
+        // the whole disk fails, the next pages fare no better.
+        let positions = pages
+            .iter()
+            .take(EXAMINED_PAGES)
+            .flat_map(|page| [page.start, page.end.min(self.end) - 1]);
+        positions
+            .filter_map(|position| self.plan_anchored(position).ok()?)
+            .find(RepairPlan::is_unreadable)
+    }
+
     /// Plans the repair of the corrupted or unreadable range that contains `position`. Returns
-    /// `None` if the position is intact, or if no intact record follows that range.
+    /// `None` if the position is intact, or if no intact record follows that range. For an
+    /// unreadable range at the end of the log, an intact record before it is enough.
     ///
     /// Without such a record, nothing shows that another member's copy belongs to this log. The
     /// whole disk may be failing for a while, or the range may be the torn end of the log.
@@ -189,18 +221,22 @@ impl LogRepairer<'_> {
         }
 
         let (plan, unreadable_pages) = self.with_tolerant_verifier(|verifier| {
-            let span = verifier.span_around(position)?;
+            let span = span_to_repair(self.log, verifier, position)?;
             if span.is_intact {
                 return Ok(None);
             }
             let plan = self.plan(verifier, span.range)?;
             let is_anchored = verifier.find_item(plan.anchor.clone())?.is_some();
-            Ok(is_anchored.then_some(plan))
+            Ok(Some((plan, is_anchored)))
         })?;
-        Ok(plan.map(|plan| RepairPlan {
-            unreadable_pages,
-            ..plan
-        }))
+        let Some((mut plan, is_anchored)) = plan else {
+            return Ok(None);
+        };
+
+        plan.unreadable_pages = unreadable_pages;
+        let is_unreadable_end =
+            plan.is_unreadable() && plan.anchor.is_empty() && !plan.preceding.is_empty();
+        Ok((is_anchored || is_unreadable_end).then_some(plan))
     }
 
     /// Plans the next step of the repair of a `corrupted` range.
@@ -209,13 +245,19 @@ impl LogRepairer<'_> {
         verifier: &mut LogVerifier<'_>,
         corrupted: Range<u64>,
     ) -> io::Result<RepairPlan> {
-        // Choose the anchor, which lies within one segment. Padding and fillers prove nothing.
+        // Choose the anchor, which lies within one segment. Missing files, padding and fillers prove
+        // nothing.
         let mut anchor_start = corrupted.end;
-        while anchor_start < self.end
-            && let Some(item_end) = verifier.item_end(anchor_start)?
-            && verifier.is_padding_or_filler(&(anchor_start..item_end))?
-        {
-            anchor_start = item_end;
+        while anchor_start < self.end {
+            if self.log.is_lost(anchor_start) {
+                anchor_start = (anchor_start + 1).next_multiple_of(self.log.segment_size());
+            } else if let Some(item_end) = verifier.item_end(anchor_start)?
+                && verifier.is_padding_or_filler(&(anchor_start..item_end))?
+            {
+                anchor_start = item_end;
+            } else {
+                break;
+            }
         }
         let anchor_end = (anchor_start + ANCHOR_BYTES)
             .min((anchor_start + 1).next_multiple_of(self.log.segment_size()))
@@ -265,7 +307,8 @@ impl LogRepairer<'_> {
     }
 
     /// Returns the items of `copy` that may replace corrupted bytes, or else the reason why there
-    /// are none. `needs_anchor` says that the anchor must show both logs to have the same history.
+    /// are none. `needs_anchor` says that the anchor must show both logs to have the same history,
+    /// unless the range is unreadable.
     pub(crate) fn choose_items(
         &self,
         plan: &RepairPlan,
@@ -273,21 +316,24 @@ impl LogRepairer<'_> {
         needs_anchor: bool,
     ) -> io::Result<Result<Vec<Range<u64>>, RepairOutcome>> {
         // The copy is useless if it comes from a log with another history, or has no intact item.
-        let mut history = self.compare(plan, &plan.anchor, &copy.anchor)?;
-        if history == History::Unknown
-            && self.compare(plan, &plan.preceding, &copy.preceding)? == History::Different
-        {
-            history = History::Different;
-        }
+        let history = self.compare(plan, &plan.anchor, &copy.anchor)?;
+        let earlier_history = match history {
+            History::Unknown => self.compare(plan, &plan.preceding, &copy.preceding)?,
+            known => known,
+        };
         let mut items = self.usable_items(plan, copy)?;
-        if history == History::Different || items.is_empty() {
+        if earlier_history == History::Different || items.is_empty() {
             return Ok(Err(RepairOutcome::NoIntactCopy));
         }
 
         // If it is unknown whether the two logs have diverged, accept only the items below the
-        // other member's confirm offset.
+        // other member's confirm offset. Unreadable bytes may be intact, so they need more proof.
         if history == History::Unknown {
-            let accepts_confirmed = !needs_anchor && !plan.is_unreadable();
+            let accepts_confirmed = if plan.is_unreadable() {
+                plan.anchor.is_empty() && earlier_history == History::Same
+            } else {
+                !needs_anchor
+            };
             items.retain(|item| accepts_confirmed && item.end <= copy.confirm_offset);
         }
 
@@ -433,6 +479,14 @@ impl LogRepairer<'_> {
     ) -> Result<(), StoreError> {
         let write_error = |e| StoreError::io("repair", &segment.path, e);
 
+        // A page that has become readable again keeps its content.
+        for page in plan.pages_to_replace() {
+            let mut bytes = vec![0; (page.end - page.start) as usize];
+            if self.log.read_unreported(page.start, &mut bytes).is_ok() {
+                return Err(outdated_plan_error());
+            }
+        }
+
         // A write to a part of a page reads the rest of that page first, which would fail. So fill
         // each unreadable page with zeros at once. The log was verified with those zeros.
         let zeros = [0; PAGE as usize];
@@ -450,6 +504,22 @@ impl LogRepairer<'_> {
             .map_err(write_error)
     }
 
+    /// Fails if the range of `plan` is unreadable because the whole disk fails. The records next to it
+    /// do not rule that out, because they may have come from the page cache.
+    pub(crate) fn check_disk_works(&self, plan: &RepairPlan) -> Result<(), StoreError> {
+        let Some(page) = plan.pages_to_replace().next() else {
+            return Ok(());
+        };
+
+        let mut bytes = vec![0; (page.end - page.start) as usize];
+        let read_page = || self.log.read_unreported(page.start, &mut bytes);
+        match is_unreadable(&*self.log.disk, self.log.dir(), read_page) {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(outdated_plan_error()),
+            Err(error) => Err(StoreError::io("test the disk of", self.log.dir(), error)),
+        }
+    }
+
     /// Returns the segment that a copy for `plan` is written to. Creates its file if that is missing.
     pub(crate) fn segment_for(
         &self,
@@ -462,11 +532,25 @@ impl LogRepairer<'_> {
         }
     }
 
-    /// Replaces the listed range of `plan` by the parts of it that are still corrupted.
-    pub(crate) fn list_remaining_corruption(&self, plan: &RepairPlan) -> io::Result<()> {
-        let remaining_ranges = self.with_verifier(plan, |verifier| {
-            verifier.corrupted_spans(plan.corrupted.start..plan.corrupted.end.min(self.end))
+    /// Replaces the listed range of `plan` by the parts of it that are still corrupted. The part after
+    /// `written_end` has not changed, and is not read again.
+    pub(crate) fn list_remaining_corruption(
+        &self,
+        plan: &RepairPlan,
+        written_end: u64,
+    ) -> io::Result<()> {
+        let end = plan.corrupted.end.min(self.end);
+        let written = plan.corrupted.start..written_end.min(end);
+        let mut remaining_ranges = self.with_verifier(plan, |verifier| {
+            verifier.up_to(written.end, |verifier| {
+                verifier.corrupted_spans(written.clone())
+            })
         })?;
+
+        if written.end < end {
+            let adjacent = remaining_ranges.pop_if(|range| range.end == written.end);
+            remaining_ranges.push(adjacent.map_or(written.end, |range| range.start)..end);
+        }
         self.log
             .corrupted_ranges
             .replace(plan.corrupted.start, &remaining_ranges);
@@ -483,8 +567,34 @@ impl LogRepairer<'_> {
         self.log
             .corrupted_ranges
             .count(|totals| totals.repaired_count += 1);
-        self.list_remaining_corruption(plan)
+        if let Some(segment) = self.log.at(plan.wanted.start) {
+            self.log.corrupted_ranges.note_repaired_file(&segment.path);
+        }
+        self.list_remaining_corruption(plan, plan.wanted.end)
     }
+}
+
+/// Returns the span that contains `position`. Of a long range that is listed as corrupted, verifies
+/// only as much as the next step of its repair needs. Otherwise each step would read the whole rest.
+pub(crate) fn span_to_repair(
+    log: &CommitLogSegments,
+    verifier: &mut LogVerifier<'_>,
+    position: u64,
+) -> io::Result<Span> {
+    let search_end = position + MAX_STEP_BYTES + MIN_REST_BYTES + MAX_ITEM_BYTES;
+    let listed_end = log
+        .corrupted_ranges
+        .around(position)
+        .map_or(0, |listed| listed.end);
+    if !(search_end..=verifier.end()).contains(&listed_end) {
+        return verifier.span_around(position);
+    }
+
+    let mut span = verifier.up_to(search_end, |verifier| verifier.span_around(position))?;
+    if !span.is_intact && span.range.end == search_end {
+        span.range.end = listed_end;
+    }
+    Ok(span)
 }
 
 pub(crate) fn outdated_plan_error() -> StoreError {

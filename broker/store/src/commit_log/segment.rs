@@ -1,7 +1,7 @@
 //! The files of the CommitLog. They all have the same length, and each is named by the 20-digit
 //! position of its first byte.
 //!
-//! If a file in the middle of the log is missing, a placeholder replaces it. A placeholder is a
+//! If a file before the end of the log is missing, a placeholder replaces it. A placeholder is a
 //! [`CommitLogSegment`] that has no name on disk. It contains only zeros, so it is repaired like any
 //! other corrupted range, which creates the file again. If no member has a copy, the placeholder gets
 //! one blank record, which all readers skip. The file can then still be put back while the broker is
@@ -312,7 +312,13 @@ impl CommitLogSegments {
         Err(StoreError::Invalid(reason.to_owned()))
     }
 
-    /// The placeholders of the files that are missing in the middle of the log, in order.
+    /// The oldest segment whose file exists.
+    pub(crate) fn first_file(&self) -> Option<Arc<CommitLogSegment>> {
+        let list = self.segments.read();
+        list.iter().find(|segment| !segment.is_missing).cloned()
+    }
+
+    /// The placeholders of the files that are missing, in order.
     pub(crate) fn missing(&self) -> Vec<Arc<CommitLogSegment>> {
         let list = self.segments.read();
         list.iter().filter(|s| s.is_missing).cloned().collect()
@@ -337,7 +343,7 @@ impl CommitLogSegments {
     /// Records that the bytes from `position` on are about to be removed.
     fn forget_from(&self, position: u64) {
         self.truncation_count.fetch_add(1, Ordering::SeqCst);
-        self.corrupted_ranges.remove(position..u64::MAX);
+        self.corrupted_ranges.truncate(position);
     }
 
     pub(crate) fn last_end(&self) -> u64 {
@@ -578,7 +584,19 @@ impl CommitLogSegments {
     /// Truncates the log at `position`. Later files are deleted, and the file that contains
     /// `position` is filled with zeros from there on. Without the zeros, a scan after a crash could
     /// read past the new end and accept the old records as valid.
+    ///
+    /// If that file is missing, it is created again, because new records will be written to it. Its
+    /// part before `position` then awaits repair.
     pub(crate) fn truncate(&self, position: u64) -> Result<(), StoreError> {
+        if let Some(segment) = self.at(position)
+            && segment.is_missing
+            && segment.base_offset < position
+        {
+            self.recreate(&segment)?;
+            self.corrupted_ranges
+                .add(segment.base_offset..position, &segment.path);
+        }
+
         // Hold the creation lock, so that no other thread creates the successor of a segment that
         // is being deleted here.
         let _creating = self.create_lock.lock();
@@ -589,12 +607,6 @@ impl CommitLogSegments {
         }
 
         if let Some(segment) = self.at(position) {
-            if segment.is_missing {
-                return Err(StoreError::Invalid(format!(
-                    "cannot cut the log at {position}: {} is missing",
-                    segment.path.display()
-                )));
-            }
             zero_from(
                 &*self.disk,
                 &segment.file,
@@ -628,6 +640,17 @@ impl CommitLogSegments {
                 self.corrupted_ranges.report_failed_read(range);
             }
         })
+    }
+
+    /// Turns an error of recovery into [`StoreError::UnreadableLog`], if a read of the log has failed.
+    pub(crate) fn locate_read_error(&self, error: StoreError) -> StoreError {
+        match self.corrupted_ranges.take_failed_read() {
+            Some(failed_read) if error.is_device_error() => StoreError::UnreadableLog {
+                failed_read,
+                source: Box::new(error),
+            },
+            _ => error,
+        }
     }
 
     /// Like [`Self::read`], but does not report a failure for repair.

@@ -153,6 +153,20 @@ impl<'a> LogVerifier<'a> {
         }
     }
 
+    /// The end of the bytes that can be read.
+    pub(crate) fn end(&self) -> u64 {
+        self.end
+    }
+
+    /// Calls `work` with this verifier, to which the log meanwhile seems to end at `end`.
+    pub(crate) fn up_to<T>(&mut self, end: u64, work: impl FnOnce(&mut Self) -> T) -> T {
+        let log_end = self.end;
+        self.end = log_end.min(end);
+        let result = work(self);
+        self.end = log_end;
+        result
+    }
+
     /// The end of the segment that contains `position`.
     fn segment_end(&self, position: u64) -> u64 {
         position - position % self.segment_size + self.segment_size

@@ -2,6 +2,7 @@
 //! them, and deletes them.
 
 use super::*;
+use crate::error::is_device_error;
 
 /// A cache of the open files of the consume queues. If too many files are open, the cache closes
 /// the least recently used half.
@@ -159,6 +160,7 @@ impl ConsumeQueueStore {
         self.open_files.lock().files_by_queue_and_position.clear();
     }
 
+    /// Reads one unit of a queue whose end is not known yet.
     pub(super) fn read_unit_from_file(
         &self,
         queue: &ConsumeQueue,
@@ -166,14 +168,7 @@ impl ConsumeQueueStore {
     ) -> io::Result<Option<CqUnit>> {
         let mut bytes = [0; UNIT];
         let position = offset as u64 * UNIT as u64;
-        let base = position - position % self.file_size;
-        let file = match self.file(queue, base, false) {
-            Ok(file) => file,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(e) => return Err(e),
-        };
-
-        let n = self.disk.read_at(&file, &mut bytes, position - base)?;
+        let n = self.read_file(queue, QueueEnd::Unknown, position, &mut bytes)?;
         Ok((n == UNIT).then(|| CqUnit::decode(&bytes)))
     }
 
@@ -270,12 +265,7 @@ impl ConsumeQueueStore {
             }
 
             // Write the units, and remember the file for the next sync.
-            write_all_at(
-                &*self.disk,
-                &file,
-                &flush_state.encode_buffer,
-                first_unit_position - file_start,
-            )?;
+            self.write_encoded_units(flush_state, queue, &file, first_unit_position)?;
             flush_state.unsynced_files.insert((
                 queue.instance_id,
                 file_start,
@@ -305,6 +295,27 @@ impl ConsumeQueueStore {
                 .fetch_sub(unit_count, Ordering::Relaxed);
         }
         Ok(())
+    }
+
+    /// Writes [`QueueFlushState::encode_buffer`] to `file`, at the byte `position` of the queue.
+    fn write_encoded_units(
+        &self,
+        flush_state: &mut QueueFlushState,
+        queue: &ConsumeQueue,
+        file: &File,
+        position: u64,
+    ) -> io::Result<()> {
+        let write =
+            |bytes: &[u8]| write_all_at(&*self.disk, file, bytes, position % self.file_size);
+        match write(&flush_state.encode_buffer) {
+            // A write to a part of a page fails if the kernel cannot read that page.
+            Err(error) if is_device_error(&error) => {
+                let bytes = position..position + flush_state.encode_buffer.len() as u64;
+                self.rebuild_unreadable_pages(flush_state, queue, QueueEnd::Known, bytes);
+                write(&flush_state.encode_buffer)
+            }
+            result => result,
+        }
     }
 
     /// Encodes the queue's next unwritten units into `buffer`, up to the end of their file. Returns
@@ -595,26 +606,7 @@ impl ConsumeQueueStore {
 
         let mut last_record_position = None;
         for queue in self.load_all()? {
-            let min_offset = queue.min_offset();
-            let max_offset = queue.max_offset();
-
-            // Binary-search for the first unit to remove. A filler unit only pads the queue and
-            // points to no record. A filler is kept or removed together with the next real unit.
-            // Fillers at the end of the queue go with the last real unit.
-            let is_end_kept = self
-                .last_real_unit(&queue)?
-                .is_none_or(|(_, unit)| unit.end() <= position);
-            let is_kept = |offset| {
-                self.first_real_unit_from(&queue, offset)
-                    .map(|real_unit| match real_unit {
-                        Some((_, unit)) => unit.end() <= position,
-                        // There are only fillers from `offset` to the end of the queue.
-                        None => is_end_kept,
-                    })
-            };
-            let new_max_offset = partition(min_offset, max_offset, is_kept)
-                .map_err(|e| StoreError::io("read", &queue.dir, e))?;
-
+            let new_max_offset = self.end_after_truncation(&queue, position)?;
             self.truncate_queue(&queue, new_max_offset)?;
             self.reset_next_append_offset(&queue);
 
@@ -625,6 +617,36 @@ impl ConsumeQueueStore {
 
         self.set_obsolete_from(obsolete_from);
         Ok(last_record_position)
+    }
+
+    /// Loads all queues, and reads the units that [`Self::truncate_to`] will read. Unreadable units
+    /// are thereby rebuilt in advance. The truncation itself would wait for them forever.
+    pub(crate) fn prepare_truncation(&self, position: u64) -> Result<(), StoreError> {
+        for queue in self.load_all()? {
+            self.end_after_truncation(&queue, position)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the offset of the queue's first unit whose record ends past the log position
+    /// `position`, or else the queue's end.
+    fn end_after_truncation(&self, queue: &ConsumeQueue, position: u64) -> Result<i64, StoreError> {
+        // A filler unit only pads the queue and points to no record. A filler is kept or removed
+        // together with the next real unit. Fillers at the end of the queue go with the last real
+        // unit.
+        let is_end_kept = self
+            .last_real_unit(queue)?
+            .is_none_or(|(_, unit)| unit.end() <= position);
+        let is_kept = |offset| {
+            self.first_real_unit_from(queue, offset)
+                .map(|real_unit| match real_unit {
+                    Some((_, unit)) => unit.end() <= position,
+                    // There are only fillers from `offset` to the end of the queue.
+                    None => is_end_kept,
+                })
+        };
+        partition(queue.min_offset(), queue.max_offset(), is_kept)
+            .map_err(|e| StoreError::io("read", &queue.dir, e))
     }
 
     /// Expires queue units after commit log files were deleted. `log_start` is the new start of the

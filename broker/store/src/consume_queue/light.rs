@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use runtime::sync::Mutex;
 
@@ -72,6 +72,8 @@ pub(crate) struct LightQueueIndex {
     /// [`Self::queue_states`].
     snapshot_progress: Mutex<SnapshotProgress>,
     queue_states: Mutex<LightQueueStateTable>,
+    /// Counts the calls of [`Self::restart`], which change a queue without a record in the log.
+    restart_count: AtomicU64,
 }
 
 #[derive(Default)]
@@ -175,6 +177,9 @@ impl LightQueueStateTable {
         for handle in handles.filter(|handle| !handle.is_deleted()) {
             self.queues_by_name.get_or_default(handle.topic()).handle = Some(handle.clone());
             self.update(handle.topic(), |_| {});
+            handle
+                .next_append_offset
+                .fetch_max(handle.max_offset(), Ordering::Relaxed);
             self.handles_oldest_first.push_back(handle);
         }
     }
@@ -254,6 +259,7 @@ impl LightQueueIndex {
             journal: journal.map_err(|e| StoreError::io("open", dir, e))?,
             snapshot_progress: Mutex::default(),
             queue_states: Mutex::default(),
+            restart_count: AtomicU64::new(0),
         };
         match index.load() {
             Err(error) if error.is_device_error() => index.reset_for_rebuild()?,
@@ -474,6 +480,7 @@ impl LightQueueIndex {
     /// the queue. Nothing may be appended or pushed during this call.
     pub(crate) fn restart(&self, queue: &str, end: i64, now: i64) {
         let mut heads = self.queue_states.lock();
+        self.restart_count.fetch_add(1, Ordering::AcqRel);
         if let Some(row) = heads.queues_by_name.get_mut(queue) {
             // Units that are not visible yet hold a reference to the queue's handle. If there are
             // such units, detach the handle and mark it as deleted, so that the units are

@@ -4,6 +4,7 @@
 use super::*;
 use crate::commit_log::scan::with_verifier;
 use crate::commit_log::verify::MAX_ITEM_BYTES;
+use crate::error::is_device_error;
 
 impl ConsumeQueueStore {
     /// Returns the queue in `slot`. On first use, reads the queue's files and repairs their entries
@@ -40,7 +41,12 @@ impl ConsumeQueueStore {
         let is_end_missing =
             checkpointed_range.is_some_and(|range| queue.max_offset() < range.max_offset);
         if is_end_missing {
+            // The log may have lost the same records, and the queue is then not at fault.
+            let end_offset = queue.max_offset();
             self.rebuild_end(&queue)?;
+            if queue.max_offset() > end_offset {
+                self.log.corrupted_ranges.note_repaired_file(&queue.dir);
+            }
         }
 
         // A queue whose messages have all expired has no units that show where it ended.
@@ -86,17 +92,15 @@ impl ConsumeQueueStore {
     /// and offset as the unit.
     pub(super) fn recover(&self, queue: &ConsumeQueue) -> Result<(), StoreError> {
         let io = |e| StoreError::io("read", &queue.dir, e);
-        let mut inner = queue.inner.lock();
-        inner.file_start_positions = self.usable_files(queue).map_err(io)?;
+        let mut file_starts = self.usable_files(queue).map_err(io)?;
 
         // Find three queue offsets: where the files begin, where their written units end, and where
         // the valid units end.
-        let first_offset = inner
-            .file_start_positions
+        let first_offset = file_starts
             .first()
             .map_or(0, |file_start| (file_start / UNIT as u64) as i64);
         let written_end = self
-            .find_written_end(queue, &inner.file_start_positions)
+            .find_written_end(queue, &file_starts)
             .map_err(io)?
             .unwrap_or(first_offset);
         let valid_end = self
@@ -105,7 +109,7 @@ impl ConsumeQueueStore {
 
         if valid_end == first_offset {
             // The files contain no valid unit. Remove them; new ones are written from the log.
-            for file_start in std::mem::take(&mut inner.file_start_positions) {
+            for file_start in std::mem::take(&mut file_starts) {
                 self.open_files
                     .lock()
                     .files_by_queue_and_position
@@ -118,11 +122,12 @@ impl ConsumeQueueStore {
         }
 
         // The queue ends at `valid_end`, and has no units in memory yet.
+        let mut inner = queue.inner.lock();
+        inner.file_start_positions.clone_from(&file_starts);
         inner.cached_tail_start_offset = valid_end;
         inner.written_until_queue_offset = valid_end;
         queue.next_append_offset.store(valid_end, Ordering::Relaxed);
         queue.max_offset.store(valid_end, Ordering::Release);
-        let file_starts = inner.file_start_positions.clone();
         drop(inner);
 
         // Erase the invalid units, and move the queue's start past the units of expired records.
@@ -215,14 +220,20 @@ impl ConsumeQueueStore {
         while end > first {
             if let Some(unit) = self.read_unit_from_file(queue, end - 1)? {
                 let is_in_log = unit.is_written() && !unit.is_filler() && unit.end() <= log_end;
-                if is_in_log && self.points_at_its_record(queue, end - 1, unit)? {
-                    break;
+                let is_checkpointed = end <= checkpointed_end;
+                if is_in_log {
+                    match self.points_at_its_record(queue, end - 1, unit) {
+                        Ok(true) => break,
+                        Ok(false) => {}
+                        // An unreadable record must not keep the whole queue from being used.
+                        Err(error) if is_checkpointed && is_device_error(&error) => break,
+                        Err(error) => return Err(error),
+                    }
                 }
 
                 // Keep the unit if it is the record that has changed, because a new message would
                 // otherwise get the same offset. That is known for a unit of the checkpoint. A later
                 // unit is kept only if its record is corrupted although it was synced.
-                let is_checkpointed = end <= checkpointed_end;
                 if is_checkpointed && unit.is_filler() {
                     break;
                 }
@@ -272,7 +283,7 @@ impl ConsumeQueueStore {
             let page_end = from.next_multiple_of(PAGE as u64).min(self.file_size);
             let mut buffer = [0; PAGE];
             let rest_of_page = &mut buffer[..(page_end - from) as usize];
-            let n = self.disk.read_at(&file, rest_of_page, from)?;
+            let n = self.read_file(queue, QueueEnd::Known, base + from, rest_of_page)?;
             let has_leftovers = rest_of_page[..n].iter().any(|b| *b != 0)
                 || (page_end < self.file_size
                     && crate::fs::platform::has_data_from(&file, page_end));
@@ -369,7 +380,7 @@ impl ConsumeQueueStore {
     /// Repairs a queue whose first files were lost. Rebuilds the lost entries (*units*) from the
     /// log's records. The rebuilt offsets must reach the first remaining file without a gap. If the
     /// log no longer has the records for that, the queue stays unchanged.
-    pub(super) fn rebuild_first_files(&self, queue: &ConsumeQueue) -> Result<(), StoreError> {
+    pub(crate) fn rebuild_first_files(&self, queue: &ConsumeQueue) -> Result<(), StoreError> {
         let first_offset_in_files = queue
             .inner
             .lock()
@@ -412,6 +423,7 @@ impl ConsumeQueueStore {
 
         tracing::warn!(topic = %queue.topic, queue_id = queue.queue_id, from = run_start_offset, to = first_offset_in_files, "the first files of a consume queue are missing: they are rebuilt");
         self.prepend_units(queue, run_start_offset, &units)?;
+        self.log.corrupted_ranges.note_repaired_file(&queue.dir);
         self.correct_min_offset(queue, self.log.min_offset())
     }
 

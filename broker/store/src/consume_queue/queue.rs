@@ -12,7 +12,7 @@ pub struct ConsumeQueue {
     /// Whether this is a light queue. If so, this object is only a handle, and the units are in the
     /// [index of the light queues](super::light).
     pub(crate) is_light_queue: bool,
-    pub(super) dir: PathBuf,
+    pub(crate) dir: PathBuf,
     /// Next offset to assign. Changed only under the append lock, or by recovery.
     pub(super) next_append_offset: AtomicI64,
     pub(super) min_offset: AtomicI64,

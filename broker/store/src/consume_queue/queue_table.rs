@@ -6,12 +6,14 @@
 //!
 //! A queue may extend beyond the [`max_offset`](CheckpointedRange::max_offset) that the table
 //! records for it. The table is valid only if the store's `offsets` file is valid too. The store
-//! deletes the table before it truncates a queue or deletes the newest index files.
+//! deletes the table before it truncates a queue or deletes the newest index files. Before it deletes
+//! a queue, it saves a table without that queue's topic.
 
 use std::collections::HashMap;
+use std::io;
 use std::path::Path;
-use std::{fs, io};
 
+use crate::fs::bad_block::is_unreadable;
 use crate::fs::disk::Disk;
 
 const MAGIC: &[u8; 8] = b"RCqtab02";
@@ -36,14 +38,15 @@ pub(crate) struct QueueTable {
     pub(crate) index_file_names: Vec<u64>,
 }
 
-/// Reads the queue table from `path`. If the file is missing or damaged, returns an empty table.
-/// The store then does not expect any queue or index file to exist.
-pub(crate) fn read(path: &Path) -> io::Result<QueueTable> {
-    let bytes = match fs::read(path) {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => {
-            return Ok(QueueTable::default());
-        }
-        bytes => bytes?,
+/// Reads the queue table from `path`. If the file is missing, damaged or in an unreadable block,
+/// returns an empty table. The store then does not expect any queue or index file to exist.
+pub(crate) fn read(disk: &dyn Disk, path: &Path) -> io::Result<QueueTable> {
+    let directory = path.parent().unwrap_or(path);
+    let bytes = match disk.read(path) {
+        Ok(bytes) => bytes,
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(QueueTable::default()),
+        Err(_) if is_unreadable(disk, directory, || disk.read(path))? => Vec::new(),
+        Err(_) => disk.read(path)?,
     };
     Ok(decode(&bytes).unwrap_or_else(|| {
         tracing::warn!(file = %path.display(), "the table of queues is damaged, and is ignored");
@@ -120,6 +123,8 @@ pub(crate) fn remove(disk: &dyn Disk, path: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
     use crate::RealDisk;
 
@@ -142,19 +147,19 @@ mod tests {
         };
         write(&RealDisk, &path, &expected).unwrap();
 
-        assert_eq!(read(&path).unwrap(), expected);
+        assert_eq!(read(&RealDisk, &path).unwrap(), expected);
         let mut bytes = fs::read(&path).unwrap();
         bytes[12] ^= 1;
         fs::write(&path, bytes).unwrap();
-        assert_eq!(read(&path).unwrap(), QueueTable::default());
+        assert_eq!(read(&RealDisk, &path).unwrap(), QueueTable::default());
     }
 
     #[test]
-    fn a_table_that_cannot_be_read_does_not_count_as_missing() {
+    fn an_error_other_than_an_unreadable_block_is_returned() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("queues");
-        assert_eq!(read(&path).unwrap(), QueueTable::default());
-        fs::create_dir(&path).unwrap();
-        assert!(read(&path).is_err());
+        assert_eq!(read(&RealDisk, &path).unwrap(), QueueTable::default());
+        fs::write(&path, []).unwrap();
+        assert!(read(&RealDisk, &path.join("below a file")).is_err());
     }
 }

@@ -52,29 +52,35 @@ pub fn sync_parent_dir(disk: &dyn Disk, path: &Path) -> io::Result<()> {
 /// | magic 8 | number 8 | length of the content 4 | CRC of all of this and the content 4 | content |
 const HEAD: usize = 24;
 const MAGIC: &[u8; 8] = b"RCslot01";
-/// The size of a slot is a multiple of this, so that two slots never share a block of the disk.
+/// The size of a slot is a multiple of this, so that a somewhat longer content still fits.
 const SLOT: usize = 4096;
 
-/// A file that can be changed even if the disk is full. The file has two slots, and the current
-/// content is in the intact slot with the higher sequence number.
+/// A small file that can be changed even if the disk is full, and that survives the loss of one of
+/// its two *slots*. Each slot is a file of its own, and the second has `.bak` added to its name. The
+/// current content is in the intact slot with the higher sequence number.
 ///
 /// A save writes the content to one slot, syncs it, and then does the same with the other slot. A
 /// crash damages only the slot that is being written, so the other slot has the old or the new
-/// content. If a slot is corrupted after the save, the other slot has the same content.
+/// content. If a slot is later corrupted, deleted or replaced with an older version, the other slot
+/// still has the saved content.
 pub struct DoubleBufferedFile {
     disk: Arc<dyn Disk>,
-    path: PathBuf,
+    paths: [PathBuf; 2],
     handle: Option<OpenSlots>,
 }
 
 struct OpenSlots {
-    file: File,
-    /// Size of one slot in bytes.
+    files: [File; 2],
+    /// Size of the smaller slot in bytes.
     slot_len: usize,
     /// Index of the slot that holds the current content.
     newest_slot: usize,
     /// Sequence number of the content in [`Self::newest_slot`].
     newest_slot_sequence: u64,
+}
+
+fn slot_paths(path: &Path) -> [PathBuf; 2] {
+    [path.to_owned(), path.with_added_extension("bak")]
 }
 
 fn encode(number: u64, content: &[u8]) -> Vec<u8> {
@@ -105,15 +111,14 @@ fn decode(slot: &[u8]) -> Option<(u64, &[u8])> {
     is_valid.then_some((u64::from_be_bytes(*number), content))
 }
 
-/// Finds the intact slot with the highest sequence number in the bytes of a file. Returns its
-/// index, its sequence number and its content.
-fn newest(bytes: &[u8]) -> Option<(usize, u64, &[u8])> {
-    let (first, second) = bytes.split_at(bytes.len() / 2);
-    [first, second]
-        .into_iter()
-        .enumerate()
-        .filter_map(|(index, slot)| decode(slot).map(|(number, content)| (index, number, content)))
-        .max_by_key(|(_, number, _)| *number)
+/// Finds the intact slot with the highest sequence number, given the result of reading each slot.
+/// Returns its index, its sequence number and its content.
+fn newest(slots: &[io::Result<Vec<u8>>; 2]) -> Option<(usize, u64, &[u8])> {
+    let intact_slots = slots.iter().enumerate().filter_map(|(index, slot)| {
+        let (number, content) = decode(slot.as_ref().ok()?)?;
+        Some((index, number, content))
+    });
+    intact_slots.max_by_key(|(_, number, _)| *number)
 }
 
 impl DoubleBufferedFile {
@@ -121,43 +126,72 @@ impl DoubleBufferedFile {
     pub fn new(disk: Arc<dyn Disk>, path: PathBuf) -> Self {
         Self {
             disk,
-            path,
+            paths: slot_paths(&path),
             handle: None,
         }
     }
 
-    /// Returns the content, or `None` if the file does not exist.
+    /// Returns the content, or `None` if neither slot exists.
     ///
     /// # Errors
     ///
-    /// If the file cannot be read; `InvalidData` if no slot is intact.
+    /// If no slot is intact. The error is `InvalidData`, unless a slot cannot be read.
     pub fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
-        let bytes = match fs::read(path) {
-            Ok(bytes) => bytes,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(e) => return Err(e),
-        };
-        match newest(&bytes) {
-            Some((_, _, content)) => Ok(Some(content.to_vec())),
-            None => Err(io::ErrorKind::InvalidData.into()),
+        let slots = slot_paths(path).map(fs::read);
+        if let Some((_, _, content)) = newest(&slots) {
+            return Ok(Some(content.to_vec()));
         }
+
+        let mut result = Ok(None);
+        for slot in slots {
+            match slot {
+                Ok(_) => result = Err(io::ErrorKind::InvalidData.into()),
+                Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+                Err(e) => return Err(e),
+            }
+        }
+        result
     }
 
-    /// Opens the file and reads it from disk instead of the page cache. The page cache may hold
-    /// content that an earlier save wrote, but that never reached the disk.
+    /// Whether at least one slot of the file at `path` exists.
+    pub(crate) fn exists(path: &Path) -> bool {
+        slot_paths(path).iter().any(|slot| slot.exists())
+    }
+
+    fn read_slots(&self) -> [io::Result<Vec<u8>>; 2] {
+        self.paths.each_ref().map(|path| self.disk.read(path))
+    }
+
+    fn open_files(&self) -> io::Result<[File; 2]> {
+        let [first, second] = &self.paths;
+        Ok([
+            open_existing(&*self.disk, first)?,
+            open_existing(&*self.disk, second)?,
+        ])
+    }
+
+    /// Opens the slots and reads them from disk instead of the page cache. The page cache may hold
+    /// content that an earlier save wrote, but that never reached the disk. Returns `None` if a slot
+    /// is missing, or if neither is intact.
     fn open(&self) -> io::Result<Option<OpenSlots>> {
-        let file = match open_existing(&*self.disk, &self.path) {
-            Ok(file) => file,
+        let files = match self.open_files() {
+            Ok(files) => files,
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(e) => return Err(e),
         };
-        self.disk.sync_data(&file)?;
-        self.disk
-            .drop_page_cache(&file, 0, self.disk.file_len(&file)?);
-        let bytes = self.disk.read(&self.path)?;
-        Ok(newest(&bytes).map(|(newest_slot, sequence, _)| OpenSlots {
-            file,
-            slot_len: bytes.len() / 2,
+
+        let mut slot_len = usize::MAX;
+        for file in &files {
+            let file_len = self.disk.file_len(file)?;
+            self.disk.sync_data(file)?;
+            self.disk.drop_page_cache(file, 0, file_len);
+            slot_len = slot_len.min(file_len as usize);
+        }
+
+        let slots = self.read_slots();
+        Ok(newest(&slots).map(|(newest_slot, sequence, _)| OpenSlots {
+            files,
+            slot_len,
             newest_slot,
             newest_slot_sequence: sequence,
         }))
@@ -167,15 +201,14 @@ impl DoubleBufferedFile {
     /// error, the next process that opens the file may read either the old or the new content.
     ///
     /// A save normally overwrites both slots, beginning with the one that has the lower sequence
-    /// number. In three cases, the save replaces the whole file instead:
+    /// number. In three cases, the save replaces their files instead:
     /// - The content does not fit into a slot.
-    /// - The sync of the previous save has failed.
+    /// - The previous save has failed.
     /// - This is the first save of the process, so `handle` is `None`. The previous process may
     ///   have died before it synced the newer slot. The older slot is then the only valid slot on
     ///   disk, so overwriting it is not safe.
     ///
-    /// If the disk is too full for a new file, the save falls back to overwriting the slots of the
-    /// existing file.
+    /// If the disk is too full for a new file, the save falls back to overwriting the slots.
     ///
     /// # Errors
     ///
@@ -186,18 +219,11 @@ impl DoubleBufferedFile {
             return self.save_in_place(content);
         }
 
-        // Build a new file with the content in both slots. Fill the rest of each slot with
-        // zeros instead of leaving a sparse file, so that later saves need no new disk space.
-        let first_save_number = 1;
-        let mut slot = encode(first_save_number, content);
-        slot.resize(slot.len().next_multiple_of(SLOT), 0);
-        let bytes = slot.repeat(2);
-
-        // Drop the handle first. `replace_file` can fail after it has already replaced the file,
-        // and the handle would then refer to the deleted old file.
+        // Drop the handle first. The replacement can fail after it has already replaced a file, and
+        // the handle would then refer to the deleted old file.
         self.handle = None;
-        match replace_file(&*self.disk, &self.path, &bytes) {
-            // There is no room for a new file, so overwrite the slots of the existing file.
+        match self.replace_slots(content) {
+            // There is no room for a new file, so overwrite the existing files.
             Err(e) if e.kind() == io::ErrorKind::StorageFull => {
                 self.handle = self.open()?;
                 if self.handle.as_ref().is_some_and(fits) {
@@ -207,11 +233,43 @@ impl DoubleBufferedFile {
                 }
             }
             Err(e) => Err(e),
-            Ok(()) => {
-                self.handle = self.open()?;
+            Ok(slots) => {
+                self.handle = Some(slots);
                 Ok(())
             }
         }
+    }
+
+    /// Replaces both slots with new files that hold `content`. This also restores a lost slot.
+    fn replace_slots(&self, content: &[u8]) -> io::Result<OpenSlots> {
+        // Continue the sequence, so that an older version of one slot never hides the other slot.
+        let old_slots = self.read_slots();
+        let mut sequence = 1;
+        if let Some((newest_slot, old_sequence, _)) = newest(&old_slots) {
+            sequence += old_sequence;
+
+            let other_slot = 1 - newest_slot;
+            let other_bytes = old_slots[other_slot].as_deref().ok();
+            if other_bytes.and_then(decode).is_none() {
+                let path = self.paths[other_slot].display();
+                tracing::warn!(%path, "a corrupted or missing file is restored from its copy");
+            }
+        }
+
+        // Fill the rest of each slot with zeros instead of leaving a sparse file, so that later
+        // saves need no new disk space.
+        let mut slot = encode(sequence, content);
+        slot.resize(slot.len().next_multiple_of(SLOT), 0);
+        for path in &self.paths {
+            replace_file(&*self.disk, path, &slot)?;
+        }
+
+        Ok(OpenSlots {
+            files: self.open_files()?,
+            slot_len: slot.len(),
+            newest_slot: 1,
+            newest_slot_sequence: sequence,
+        })
     }
 
     fn save_in_place(&mut self, content: &[u8]) -> io::Result<()> {
@@ -225,11 +283,13 @@ impl DoubleBufferedFile {
         };
         let target_slot = 1 - slots.newest_slot;
         let number = slots.newest_slot_sequence + 1;
-        let position = (target_slot * slots.slot_len) as u64;
-        write_all_at(&*self.disk, &slots.file, &encode(number, content), position)?;
-        if let Err(error) = self.disk.sync_data(&slots.file) {
-            // A later sync of the same pages may succeed without writing them. So drop the handle,
-            // which makes the next save create a new file.
+        let file = &slots.files[target_slot];
+        let result = write_all_at(&*self.disk, file, &encode(number, content), 0)
+            .and_then(|()| self.disk.sync_data(file));
+        if let Err(error) = result {
+            // A write to an unreadable page keeps failing, and a later sync of the same pages may
+            // succeed without writing them. So drop the handle, which makes the next save create
+            // new files.
             self.handle = None;
             return Err(error);
         }
@@ -246,6 +306,38 @@ mod tests {
     use super::*;
     use crate::RealDisk;
 
+    fn read_both(path: &Path) -> [Vec<u8>; 2] {
+        slot_paths(path).map(|path| fs::read(path).unwrap())
+    }
+
+    fn write_both(path: &Path, slots: [&[u8]; 2]) {
+        for (path, bytes) in slot_paths(path).into_iter().zip(slots) {
+            fs::write(path, bytes).unwrap();
+        }
+    }
+
+    #[test]
+    fn one_slot_may_be_unreadable_but_two_do_not_count_as_corruption() {
+        let dir = tempfile::tempdir().unwrap();
+        let read_without = |name: &str, bad_slots: &[usize]| {
+            let path = dir.path().join(name);
+            for (index, slot_path) in slot_paths(&path).iter().enumerate() {
+                // A directory can be opened, but not read.
+                if bad_slots.contains(&index) {
+                    fs::create_dir(slot_path).unwrap();
+                } else {
+                    fs::write(slot_path, encode(1, b"content")).unwrap();
+                }
+            }
+            DoubleBufferedFile::read(&path)
+        };
+
+        assert_eq!(read_without("first", &[0]).unwrap().unwrap(), b"content");
+        assert_eq!(read_without("second", &[1]).unwrap().unwrap(), b"content");
+        let error = read_without("both", &[0, 1]).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::IsADirectory);
+    }
+
     #[test]
     fn each_content_is_read_back_and_the_file_grows_only_when_it_must() {
         let dir = tempfile::tempdir().unwrap();
@@ -257,7 +349,7 @@ mod tests {
             file.save(&vec![round; 100 + usize::from(round)]).unwrap();
             let read = DoubleBufferedFile::read(&path).unwrap().unwrap();
             assert_eq!(read, vec![round; 100 + usize::from(round)]);
-            assert_eq!(length(), 2 * SLOT as u64);
+            assert_eq!(length(), SLOT as u64);
             if round % 3 == 0 {
                 file = DoubleBufferedFile::new(Arc::new(RealDisk), path.clone());
             }
@@ -265,7 +357,7 @@ mod tests {
 
         file.save(&[7; SLOT]).unwrap();
         assert_eq!(DoubleBufferedFile::read(&path).unwrap().unwrap(), [7; SLOT]);
-        assert_eq!(length(), 4 * SLOT as u64);
+        assert_eq!(length(), 2 * SLOT as u64);
         file.save(b"").unwrap();
         assert_eq!(DoubleBufferedFile::read(&path).unwrap().unwrap(), b"");
     }
@@ -277,9 +369,9 @@ mod tests {
         let mut file = DoubleBufferedFile::new(Arc::new(RealDisk), path.clone());
         file.save(b"first").unwrap();
         file.save(b"second").unwrap();
-        let before = fs::read(&path).unwrap();
+        let [before, other_slot] = read_both(&path);
         file.save(b"third").unwrap();
-        let after = fs::read(&path).unwrap();
+        let [after, _] = read_both(&path);
         let changed = (0..SLOT).filter(|at| before[*at] != after[*at]);
         let mut old = 0;
         let mut new = 0;
@@ -288,7 +380,7 @@ mod tests {
             // Simulate a torn write: the file has the first part of the new content, followed by
             // the rest of the old content.
             let torn = [&after[..cut], &before[cut..]].concat();
-            fs::write(&path, torn).unwrap();
+            write_both(&path, [&torn, &other_slot]);
             match DoubleBufferedFile::read(&path).unwrap().unwrap().as_slice() {
                 b"second" => old += 1,
                 b"third" => new += 1,
@@ -304,19 +396,42 @@ mod tests {
     }
 
     #[test]
-    fn a_corrupted_byte_never_brings_back_an_earlier_content() {
+    fn the_loss_of_one_slot_never_brings_back_an_earlier_content() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
-        let mut file = DoubleBufferedFile::new(Arc::new(RealDisk), path.clone());
+        let new_process = || DoubleBufferedFile::new(Arc::new(RealDisk), path.clone());
+        let mut file = new_process();
+        let mut versions = Vec::new();
 
-        for content in [b"one", b"two", b"six"] {
-            file.save(content).unwrap();
-            let mut bytes = fs::read(&path).unwrap();
-            for position in 0..bytes.len() {
-                bytes[position] ^= 1;
-                assert_eq!(newest(&bytes).unwrap().2, content, "{position}");
-                bytes[position] ^= 1;
+        for (round, content) in [b"one", b"two", b"six", b"ten"].into_iter().enumerate() {
+            if round == 2 {
+                file = new_process();
             }
+            file.save(content).unwrap();
+            let slots = read_both(&path);
+            versions.push(slots.clone());
+
+            for (index, slot_path) in slot_paths(&path).iter().enumerate() {
+                let mut faulty_slots = Vec::from_iter(versions.iter().map(|v| v[index].clone()));
+                for position in 0..HEAD + content.len() {
+                    let mut flipped = slots[index].clone();
+                    flipped[position] ^= 1;
+                    faulty_slots.extend([flipped, slots[index][..position].to_vec()]);
+                }
+
+                for bytes in faulty_slots {
+                    fs::write(slot_path, bytes).unwrap();
+                    assert_eq!(DoubleBufferedFile::read(&path).unwrap().unwrap(), content);
+                }
+                fs::write(slot_path, &slots[index]).unwrap();
+            }
+        }
+
+        // Each process restores the slot that it finds deleted.
+        for slot_path in slot_paths(&path) {
+            fs::remove_file(slot_path).unwrap();
+            assert_eq!(DoubleBufferedFile::read(&path).unwrap().unwrap(), b"ten");
+            new_process().save(b"ten").unwrap();
         }
     }
 
@@ -349,7 +464,7 @@ mod tests {
         file.save(b"fourth").unwrap();
         let mut bytes = vec![0; length];
         now.read_exact_at(&mut bytes, 0).unwrap();
-        assert_eq!(newest(&bytes).unwrap().2, b"fourth");
+        assert_eq!(decode(&bytes).unwrap().1, b"fourth");
     }
 
     #[test]
@@ -379,7 +494,7 @@ mod tests {
             if marked && bytes.len() >= 8 {
                 bytes[..8].copy_from_slice(MAGIC);
             }
-            let _ = newest(&bytes);
+            let _ = decode(&bytes);
         }
     }
 }

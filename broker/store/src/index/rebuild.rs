@@ -71,10 +71,8 @@ impl IndexFile {
 
     /// Fills `buffer` from the file. A file that is too short or unreadable counts as corrupted.
     fn read_for_check(&self, buffer: &mut [u8], position: u64) -> Result<(), StoreError> {
-        match self.disk.read_at(&self.file, buffer, position) {
-            Ok(len) if len == buffer.len() => Ok(()),
-            _ => Err(self.corrupted("blocks")),
-        }
+        self.read_exact(buffer, position)
+            .map_err(|error| StoreError::io("read", &self.path, error))
     }
 
     /// Reads some encoded entries, beginning with `first_number`.
@@ -199,7 +197,7 @@ impl IndexService {
 
     /// Returns a view of all entries of the oldest file that `is_wanted` accepts, and whether that
     /// file is sealed. The view can be used without a lock.
-    fn view_of_oldest_file(
+    pub(super) fn view_of_oldest_file(
         &self,
         is_wanted: impl Fn(&IndexFile) -> bool,
     ) -> Option<(IndexFile, bool)> {
@@ -232,6 +230,11 @@ impl IndexService {
     /// this call. The deleted files stay open in `rebuilt`, because freeing their space can take
     /// long.
     pub(crate) fn replace_with(&self, rebuilt: &Self) -> Result<(), StoreError> {
+        if rebuilt.is_corrupted() {
+            let text = format!("{} is corrupted too", rebuilt.dir.display());
+            return Err(StoreError::Damaged(text));
+        }
+
         let mut files = self.files.lock();
         remove_directory(&*self.disk, &self.dir)?;
         if let Err(error) = self.disk.rename(&rebuilt.dir, &self.dir) {
@@ -247,6 +250,7 @@ impl IndexService {
             file.path = self.path_of(file.number().unwrap_or(0));
         }
 
+        self.forget_former_files();
         self.pending_entries.lock().clear();
         self.submit(rebuilt.pending_entries.lock().drain(..));
         let last_phy_offset = rebuilt.last_indexed_phy_offset.load(Ordering::Acquire);

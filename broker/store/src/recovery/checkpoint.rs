@@ -3,10 +3,11 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::error::StoreError;
+use crate::fs::bad_block::access_small_file;
 use crate::fs::disk::{Disk, open_or_create, write_all_at};
 
 const CHECKPOINT_LEN: u64 = 4096;
@@ -223,11 +224,39 @@ fn is_known_and_equal(saved_id: &[u8; 16], current_id: &[u8; 16]) -> bool {
     *current_id != [0; 16] && saved_id == current_id
 }
 
+/// A file whose content is at its start, and is overwritten in place. If the disk cannot read the
+/// file, its content becomes zeros.
+struct CheckpointFile {
+    path: PathBuf,
+    file: File,
+}
+
+impl CheckpointFile {
+    fn open(disk: &dyn Disk, path: PathBuf) -> Result<Self, StoreError> {
+        let file = open_or_create(disk, &path).map_err(|e| StoreError::io("open", &path, e))?;
+        Ok(Self { path, file })
+    }
+
+    /// Returns the first bytes of the file. Bytes past its end are zeros.
+    fn read<const LEN: usize>(&self, disk: &dyn Disk) -> Result<[u8; LEN], StoreError> {
+        let mut bytes = [0; LEN];
+        let read = || disk.read_at(&self.file, &mut bytes, 0);
+        access_small_file(disk, &self.path, &self.file, read)
+            .map_err(|e| StoreError::io("read", &self.path, e))?;
+        Ok(bytes)
+    }
+
+    fn write(&self, disk: &dyn Disk, bytes: &[u8]) -> io::Result<()> {
+        let write = || write_all_at(disk, &self.file, bytes, 0);
+        access_small_file(disk, &self.path, &self.file, write)
+    }
+}
+
 /// The open files `checkpoint` and `offsets`.
 pub(crate) struct StoreCheckpointFiles {
     disk: Arc<dyn Disk>,
-    checkpoint_file: File,
-    offsets_file: File,
+    checkpoint: CheckpointFile,
+    offsets: CheckpointFile,
 }
 
 impl StoreCheckpointFiles {
@@ -242,62 +271,45 @@ impl StoreCheckpointFiles {
         disk: Arc<dyn Disk>,
         root: &Path,
     ) -> Result<(Self, StoreCheckpoint, Option<CrashRecoveryCheckpoint>), StoreError> {
-        let open = |name: &str| {
-            let path = root.join(name);
-            open_or_create(&*disk, &path).map_err(|e| StoreError::io("open", path, e))
-        };
-        let files = Self {
-            checkpoint_file: open("checkpoint")?,
-            offsets_file: open("offsets")?,
-            disk,
-        };
-
-        let checkpoint_path = root.join("checkpoint");
+        let checkpoint_file = CheckpointFile::open(&*disk, root.join("checkpoint"))?;
+        let offsets_file = CheckpointFile::open(&*disk, root.join("offsets"))?;
 
         // A new, empty file gives a checkpoint of zeros.
-        let mut checkpoint_bytes = [0; CHECKPOINT_FIELDS];
-        files
-            .disk
-            .read_at(&files.checkpoint_file, &mut checkpoint_bytes, 0)
-            .map_err(|e| StoreError::io("read", &checkpoint_path, e))?;
+        let checkpoint = StoreCheckpoint::decode(&checkpoint_file.read(&*disk)?);
+        let offsets = CrashRecoveryCheckpoint::decode(&offsets_file.read(&*disk)?)
+            .filter(|saved| saved.apache_checkpoint == checkpoint);
 
         // Extend the file `checkpoint` to the length that it has in Apache's broker.
-        let length = files
-            .disk
-            .file_len(&files.checkpoint_file)
-            .map_err(|e| StoreError::io("look at", &checkpoint_path, e))?;
+        let length = disk
+            .file_len(&checkpoint_file.file)
+            .map_err(|e| StoreError::io("look at", &checkpoint_file.path, e))?;
         if length < CHECKPOINT_LEN {
-            files
-                .disk
-                .set_len(&files.checkpoint_file, CHECKPOINT_LEN)
-                .map_err(|e| StoreError::io("extend", &checkpoint_path, e))?;
+            disk.set_len(&checkpoint_file.file, CHECKPOINT_LEN)
+                .map_err(|e| StoreError::io("extend", &checkpoint_file.path, e))?;
         }
-        let checkpoint = StoreCheckpoint::decode(&checkpoint_bytes);
 
-        let mut offsets_bytes = [0; OFFSETS_LEN];
-        files
-            .disk
-            .read_at(&files.offsets_file, &mut offsets_bytes, 0)
-            .map_err(|e| StoreError::io("read", root.join("offsets"), e))?;
-        let offsets = CrashRecoveryCheckpoint::decode(&offsets_bytes)
-            .filter(|saved| saved.apache_checkpoint == checkpoint);
+        let files = Self {
+            disk,
+            checkpoint: checkpoint_file,
+            offsets: offsets_file,
+        };
         Ok((files, checkpoint, offsets))
     }
 
     pub(crate) fn write(&self, offsets: &CrashRecoveryCheckpoint) -> io::Result<()> {
         let apache_bytes = offsets.apache_checkpoint.encode();
-        write_all_at(&*self.disk, &self.checkpoint_file, &apache_bytes, 0)?;
-        write_all_at(&*self.disk, &self.offsets_file, &offsets.encode(), 0)
+        self.checkpoint.write(&*self.disk, &apache_bytes)?;
+        self.offsets.write(&*self.disk, &offsets.encode())
     }
 
     /// Invalidates the saved offsets by overwriting them with zeros.
     pub(crate) fn invalidate_recovery_checkpoint(&self) -> io::Result<()> {
-        write_all_at(&*self.disk, &self.offsets_file, &[0; OFFSETS_LEN], 0)
+        self.offsets.write(&*self.disk, &[0; OFFSETS_LEN])
     }
 
     pub(crate) fn sync(&self) -> io::Result<()> {
-        self.disk.sync_data(&self.checkpoint_file)?;
-        self.disk.sync_data(&self.offsets_file)
+        self.disk.sync_data(&self.checkpoint.file)?;
+        self.disk.sync_data(&self.offsets.file)
     }
 }
 
@@ -349,7 +361,7 @@ mod tests {
             CHECKPOINT_LEN
         );
 
-        files.offsets_file.write_all_at(&[0xff], 60).unwrap();
+        files.offsets.file.write_all_at(&[0xff], 60).unwrap();
         assert_eq!(
             StoreCheckpointFiles::open(Arc::new(RealDisk), dir.path())
                 .unwrap()
@@ -363,7 +375,7 @@ mod tests {
                 ..Default::default()
             })
             .unwrap();
-        files.checkpoint_file.write_all_at(&[1], 30).unwrap();
+        files.checkpoint.file.write_all_at(&[1], 30).unwrap();
         assert_eq!(
             StoreCheckpointFiles::open(Arc::new(RealDisk), dir.path())
                 .unwrap()

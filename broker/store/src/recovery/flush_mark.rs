@@ -16,7 +16,10 @@
 //! After a reboot, the page cache is empty and everything is read from disk, so nothing has to be
 //! written again.
 //!
-//! | magic 8 | boot id 16 | position 8 | a sync failed 1 | records were lost 1 | CRC 4 |
+//! The file also stores the start of the log, which shows whether the oldest files are missing or
+//! were deleted by retention.
+//!
+//! | magic 8 | boot id 16 | position 8 | a sync failed 1 | records were lost 1 | log start 8 | CRC 4 |
 //!
 //! [`CommitLogSegments::rewrite`]: crate::commit_log::segment::CommitLogSegments::rewrite
 
@@ -29,12 +32,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use runtime::sync::Mutex;
 
 use crate::error::StoreError;
+use crate::fs::bad_block::access_small_file;
 use crate::fs::disk::{Disk, open_or_create, open_read_only, write_all_at};
 use crate::recovery::checkpoint::boot_id;
 
-const MAGIC: &[u8; 8] = b"RCflsh02";
-const LEN: usize = 8 + 16 + 8 + 1 + 1 + 4;
-const FILE: &str = "flushed";
+const MAGIC: &[u8; 8] = b"RCflsh03";
+const LEN: usize = 8 + 16 + 8 + 1 + 1 + 8 + 4;
+pub(super) const FILE: &str = "flushed";
 
 /// The content of the file `flushed`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,6 +51,8 @@ pub(crate) struct SavedCommitLogFlushState {
     /// Whether a recovery has found that the log ends before its durable end, and the broker has not
     /// dealt with that loss yet.
     pub(crate) has_lost_records: bool,
+    /// The broker has deleted no file from this position on. `u64::MAX` if that is unknown.
+    pub(crate) log_start: u64,
     /// Whether the content was saved since the machine's last boot.
     pub(crate) is_from_this_boot: bool,
 }
@@ -59,6 +65,7 @@ impl SavedCommitLogFlushState {
         out[24..32].copy_from_slice(&self.flushed_offset.to_be_bytes());
         out[32] = u8::from(self.io_failed);
         out[33] = u8::from(self.has_lost_records);
+        out[34..42].copy_from_slice(&self.log_start.to_be_bytes());
         let crc = crc32fast::hash(&out[..LEN - 4]);
         out[LEN - 4..].copy_from_slice(&crc.to_be_bytes());
         out
@@ -85,6 +92,7 @@ impl SavedCommitLogFlushState {
             flushed_offset: crate::commit_log::record::i64_at(content, 24)? as u64,
             io_failed: content[32] != 0,
             has_lost_records: content[33] != 0,
+            log_start: crate::commit_log::record::i64_at(content, 34)? as u64,
             // On a system without boot ids, the boot id consists of zeros and always matches. (For
             // the file `offsets`, in contrast, a boot id of zeros never matches.)
             is_from_this_boot: content[8..24] == boot,
@@ -114,7 +122,7 @@ impl CommitLogFlushStateFile {
         let file = open_or_create(&*disk, &path).map_err(|e| StoreError::io("open", &path, e))?;
 
         let mut bytes = [0; LEN];
-        disk.read_at(&file, &mut bytes, 0)
+        access_small_file(&*disk, &path, &file, || disk.read_at(&file, &mut bytes, 0))
             .map_err(|e| StoreError::io("read", &path, e))?;
         let boot = boot_id();
         let saved_state = SavedCommitLogFlushState::decode(&bytes, boot);
@@ -123,6 +131,7 @@ impl CommitLogFlushStateFile {
             flushed_offset: saved_state.map_or(0, |state| state.flushed_offset),
             io_failed: saved_state.is_some_and(|state| state.io_failed && state.is_from_this_boot),
             has_lost_records: saved_state.is_some_and(|state| state.has_lost_records),
+            log_start: saved_state.map_or(u64::MAX, |state| state.log_start),
             is_from_this_boot: true,
         };
         let state_file = Self {
@@ -163,27 +172,61 @@ impl CommitLogFlushStateFile {
     }
 
     fn write(&self, state: SavedCommitLogFlushState) -> io::Result<()> {
-        write_all_at(&*self.disk, &self.file, &state.encode(self.os_boot_id), 0)
+        let bytes = state.encode(self.os_boot_id);
+        access_small_file(&*self.disk, &self.path, &self.file, || {
+            write_all_at(&*self.disk, &self.file, &bytes, 0)
+        })
     }
 
-    /// Records durably, at the start of a process, that the log is on disk up to `flushed_offset`,
-    /// and whether it has lost synced records. If the previous process recorded an I/O failure, that
-    /// flag stays set until a sync of the log succeeds.
+    /// Records durably, at the start of a process, that the log is on disk from `log_start` up to
+    /// `flushed_offset`, and whether it has lost synced records. If the previous process recorded an
+    /// I/O failure, that flag stays set until a sync of the log succeeds.
     pub(crate) fn begin(
         &self,
+        log_start: u64,
         flushed_offset: u64,
         has_lost_records: bool,
     ) -> Result<(), StoreError> {
         self.change(|state| {
             state.flushed_offset = flushed_offset;
             state.has_lost_records = has_lost_records;
+            state.log_start = log_start;
         })?;
         self.sync()
     }
 
-    /// Records that the empty log starts at `position`. Call [`Self::record_truncation`] first.
+    /// Records that an empty log is synced up to its start at `position`. Call
+    /// [`Self::record_truncation`] first.
     pub(crate) fn record_start(&self, position: u64) -> Result<(), StoreError> {
         self.change(|state| state.flushed_offset = position)
+    }
+
+    /// Records durably that the files before `log_start` are about to be deleted.
+    ///
+    /// A failure is only logged, because a full disk must not prevent a deletion. The next start may
+    /// then ask the other members for these files.
+    pub(crate) fn record_deletion(&self, log_start: u64) {
+        let result = self.change(|state| state.log_start = log_start);
+        if let Err(error) = result.and_then(|()| self.sync()) {
+            tracing::warn!(%error, "could not save where the log starts");
+        }
+    }
+
+    /// Records durably that the stopped store in `root` may have lost synced records. The rest of
+    /// the file keeps its meaning for the next recovery.
+    pub(crate) fn record_loss(disk: Arc<dyn Disk>, root: &Path) -> Result<(), StoreError> {
+        let (mut state_file, saved_state) = Self::open(disk, root)?;
+
+        // Content from an earlier boot must not get the id of this boot.
+        if !saved_state.is_some_and(|state| state.is_from_this_boot) {
+            state_file.os_boot_id = state_file.os_boot_id.map(|byte| !byte);
+        }
+
+        state_file.change(|state| {
+            *state = saved_state.unwrap_or(*state);
+            state.has_lost_records = true;
+        })?;
+        state_file.sync()
     }
 
     /// Records that the broker has dealt with the loss of synced records.
@@ -254,19 +297,21 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (mark, none) = CommitLogFlushStateFile::open(Arc::new(RealDisk), dir.path()).unwrap();
         assert_eq!(none, None);
-        mark.begin(5, true).unwrap();
+        mark.begin(0, 5, true).unwrap();
         mark.record_sync(9);
+        mark.record_deletion(3);
         mark.record_failure();
         let noted = SavedCommitLogFlushState {
             flushed_offset: 9,
             io_failed: true,
             has_lost_records: true,
+            log_start: 3,
             is_from_this_boot: true,
         };
         let (mark, read) = CommitLogFlushStateFile::open(Arc::new(RealDisk), dir.path()).unwrap();
         assert_eq!(read, Some(noted));
 
-        mark.begin(7, false).unwrap();
+        mark.begin(3, 7, false).unwrap();
         mark.record_truncation(8).unwrap();
         assert!(
             CommitLogFlushStateFile::open(Arc::new(RealDisk), dir.path())

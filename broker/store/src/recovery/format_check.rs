@@ -54,9 +54,16 @@ pub(crate) fn check_supported_format(config: &StoreConfig) -> Result<(), StoreEr
         numbered_files(&RealDisk, &log_dir).map_err(|e| StoreError::io("list", &log_dir, e))?;
     if config.raft_log.is_some()
         && let Some(first_base_offset) = base_offsets.first()
-        && begins_java_entry(&log_dir.join(file_name(*first_base_offset)))?
     {
-        return Err(java_log_error(&log_dir));
+        match begins_java_entry(&log_dir.join(file_name(*first_base_offset))) {
+            Ok(true) => return Err(java_log_error(&log_dir)),
+            Ok(false) => {}
+            // An unreadable block must not keep the store from being opened for its repair. The file
+            // `flushed` shows that the log is this broker's.
+            Err(error)
+                if error.is_device_error() && root.join(super::flush_mark::FILE).exists() => {}
+            Err(error) => return Err(error),
+        }
     }
     Ok(())
 }

@@ -14,7 +14,7 @@ use crate::commit_log::frame::FRAME_HEADER;
 use crate::commit_log::record::STORE_TIMESTAMP_HEAD;
 use crate::commit_log::segment::{CommitLogSegments, file_name, numbered_files};
 use crate::config::StoreConfig;
-use crate::error::StoreError;
+use crate::error::{StoreError, is_device_error};
 use crate::fs::disk::{RealDisk, read_full_at};
 
 /// The number of bytes at the start of a record that identify the record. Every record is at least
@@ -130,10 +130,12 @@ fn has_log_lost_content(root: &Path, log_dir: &Path) -> Result<bool, StoreError>
 /// frame would begin.
 fn is_blank_at(path: &Path, position: u64) -> Result<bool, StoreError> {
     let mut head = [0; FRAME_HEADER];
-    File::open(path)
-        .and_then(|file| read_full_at(&file, &mut head, position))
-        .map_err(|e| StoreError::io("read", path, e))?;
-    Ok(head.iter().all(|byte| *byte == 0))
+    match File::open(path).and_then(|file| read_full_at(&file, &mut head, position)) {
+        Ok(_) => Ok(head.iter().all(|byte| *byte == 0)),
+        // An unreadable block must not keep the store from being opened for its repair.
+        Err(error) if is_device_error(&error) => Ok(false),
+        Err(error) => Err(StoreError::io("read", path, error)),
+    }
 }
 
 /// Whether any directory `TOPIC/QUEUE_ID` has a file of a consume queue.

@@ -55,9 +55,12 @@ pub(super) fn catch_up(
             "reading the log for the light queues"
         );
     }
-    scan(log, scan_start, replay_start, |_, record, _| {
+    let scan_end = scan(log, scan_start, replay_start, |_, record, _| {
         dispatch(queues, record, config)
     })?;
+
+    // A scan cannot get past a corrupted Raft frame.
+    log.corrupted_ranges.mark_skipped(scan_end..replay_start);
     Ok(())
 }
 

@@ -17,6 +17,8 @@ pub enum StoreBackgroundTaskKind {
     SyncQueues,
     /// Checks the disk and deletes old files.
     Clean,
+    /// Dispatches repaired records that recovery has skipped, and rebuilds corrupted indexes.
+    Rebuild,
 }
 
 /// A snapshot of how far the log's records have been dispatched, that is, added to the queues and
@@ -59,6 +61,7 @@ impl MessageStore {
                 *self.since_last_cleanup.lock() = None;
                 self.clean_round();
             }
+            StoreBackgroundTaskKind::Rebuild => self.rebuild_round(),
         }
     }
 
@@ -219,11 +222,22 @@ impl MessageStore {
     /// index and the *queue table*, which lists where each consume queue ends. It then makes all
     /// these files durable.
     pub(super) fn save_offsets(&self, force_sync: bool) -> Result<(), StoreError> {
-        let mut checkpoint_writer = self.checkpoint.lock();
+        self.write_checkpoint(&mut self.checkpoint.lock(), force_sync, None)
+    }
+
+    /// Does the work of [`Self::save_offsets`]. The checkpoint and the queue table leave out the
+    /// queues of `excluded_topic`.
+    pub(super) fn write_checkpoint(
+        &self,
+        checkpoint_writer: &mut CheckpointWriter,
+        force_sync: bool,
+        excluded_topic: Option<&str>,
+    ) -> Result<(), StoreError> {
+        self.save_skipped_ranges()?;
 
         // A sync needs the ends of the queues for the queue table. Read them before the dispatch
         // progress, so that the table counts no record that lies beyond the checkpoint's offsets.
-        let is_sync_due = self.is_queue_sync_due(&checkpoint_writer) || force_sync;
+        let is_sync_due = self.is_queue_sync_due(checkpoint_writer) || force_sync;
         let queue_ends_snapshot = is_sync_due.then(|| QueueEndsSnapshot {
             confirm_offset: self.confirm_offset(),
             queue_ends: self.queues.ends(),
@@ -231,25 +245,26 @@ impl MessageStore {
         let progress = self.dispatch_progress();
 
         self.queues.write_dirty(self.tail_cache.min_offset())?;
-        self.update_index(&mut checkpoint_writer, progress.phy_offset, is_sync_due)?;
+        self.update_index(checkpoint_writer, progress.phy_offset, is_sync_due)?;
 
         // Stop here if the checkpoint is still current and nothing has to be synced. A sync that is
-        // due but not forced is skipped if no record was dispatched since the last sync.
+        // due but not forced is skipped if it would not change the queue table.
         let saved_checkpoint = &checkpoint_writer.recovery_checkpoint;
         let has_changed = progress.phy_offset != saved_checkpoint.dispatched_phy_offset
             || saved_checkpoint.queue_count != self.queues.count_on_disk() as u64;
         let has_unsynced_records =
             progress.phy_offset > checkpoint_writer.dispatch_synced_phy_offset;
-        let must_sync = force_sync || (is_sync_due && has_unsynced_records);
+        let is_table_outdated = has_unsynced_records || checkpoint_writer.is_queue_table_incomplete;
+        let must_sync = force_sync || (is_sync_due && is_table_outdated);
         if !has_changed && !must_sync {
             return Ok(());
         }
 
         // Sync the queues and the index if necessary, which yields the new queue table. `must_sync`
         // implies `is_sync_due`, so the snapshot always exists in that case.
-        let new_queue_table = match queue_ends_snapshot {
+        let mut new_queue_table = match queue_ends_snapshot {
             Some(snapshot) if must_sync => Some(self.sync_queues_and_index(
-                &mut checkpoint_writer,
+                checkpoint_writer,
                 &snapshot,
                 progress.phy_offset,
             )?),
@@ -259,7 +274,15 @@ impl MessageStore {
         // Save the checkpoint. If the queues were synced, also write the queue table and sync the
         // checkpoint's files.
         let are_queues_synced = must_sync;
-        self.update_recovery_checkpoint(&mut checkpoint_writer, &progress, are_queues_synced);
+        self.update_recovery_checkpoint(checkpoint_writer, &progress, are_queues_synced);
+        checkpoint_writer.excluded_topic = None;
+        if let (Some(topic), Some(table)) = (excluded_topic, &mut new_queue_table) {
+            table.queues.retain(|(name, _), _| name != topic);
+            let excluded_count = self.queues.queues_of(topic).len() as u64;
+            let queue_count = &mut checkpoint_writer.recovery_checkpoint.queue_count;
+            *queue_count = queue_count.saturating_sub(excluded_count);
+        }
+
         let checkpoint_path = self.config.root.join("checkpoint");
         checkpoint_writer
             .files
@@ -301,6 +324,7 @@ impl MessageStore {
         self.save_frame_index(RaftFramePositionIndex::sync);
 
         checkpoint_writer.since_last_sync = Stopwatch::start();
+        checkpoint_writer.is_queue_table_incomplete = false;
         checkpoint_writer.dispatch_synced_phy_offset = dispatched_end;
         checkpoint_writer
             .recovery_checkpoint
@@ -309,13 +333,14 @@ impl MessageStore {
     }
 
     /// Whether enough time has passed, or enough bytes were dispatched, since queues and index were
-    /// last synced.
+    /// last synced. An incomplete queue table ends the interval early.
     fn is_queue_sync_due(&self, state: &CheckpointWriter) -> bool {
         let unsynced_bytes = self
             .confirm_offset()
             .saturating_sub(state.dispatch_synced_phy_offset);
         let has_interval_expired = self.config.spawns_background_threads
-            && state.since_last_sync.elapsed() >= SYNC_INTERVAL;
+            && (state.is_queue_table_incomplete
+                || state.since_last_sync.elapsed() >= SYNC_INTERVAL);
         has_interval_expired || unsynced_bytes >= OFFSETS_BYTES
     }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use crate::commit_log::corruption::{CorruptionListener, CorruptionReport, RangeState};
 use crate::commit_log::record::{self, StoredRecord};
+use crate::commit_log::repair::span_to_repair;
 use crate::commit_log::scan::with_verifier;
 use crate::commit_log::verify::{LogVerifier, MAX_ITEM_BYTES};
 use crate::consume_queue::{ConsumeQueue, CqUnit};
@@ -48,8 +49,7 @@ impl MessageStore {
         ranges.report()
     }
 
-    /// Whether recovery has skipped records that still await repair, so that these records are
-    /// missing from their queues.
+    /// Whether recovery has skipped records that are neither back in their queues nor given up.
     pub fn has_undispatched_corruption(&self) -> bool {
         self.log.corrupted_ranges.has_pending_gaps()
     }
@@ -60,6 +60,13 @@ impl MessageStore {
         self.log
             .corrupted_ranges
             .count(|totals| totals.rebuilt_index_count += 1);
+        self.report_repaired_file(directory);
+    }
+
+    /// Adds a corrupted file that has been repaired or replaced to the
+    /// [report](Self::corruption_report). The file need not be one of the store's own.
+    pub fn report_repaired_file(&self, path: &std::path::Path) {
+        self.log.corrupted_ranges.note_repaired_file(path);
     }
 
     /// Counts the reads that have failed because their records await repair.
@@ -75,6 +82,26 @@ impl MessageStore {
             runtime::thread::sleep(REPAIR_POLL_INTERVAL);
         }
         is_running
+    }
+
+    /// Calls `read`. If that fails on a record that was just found corrupted, waits briefly for the
+    /// repair and calls `read` again. This is for a request that acts on a record. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// The error of the last call of `read`.
+    pub fn read_after_repair<T>(
+        &self,
+        read: impl Fn() -> Result<T, ReadError>,
+    ) -> Result<T, ReadError> {
+        let wait_count = self.repair_wait_count();
+        let result = read();
+        if result.is_ok() || self.repair_wait_count() == wait_count {
+            return result;
+        }
+
+        self.wait_for_new_repairs();
+        read()
     }
 
     /// Waits until each recently found corrupted range is repaired or given up, but no longer than
@@ -128,7 +155,7 @@ impl MessageStore {
         let span = self.with_verifier(|verifier, end| {
             let is_in_log = (self.log.min_offset()..end).contains(&position);
             is_in_log
-                .then(|| verifier.span_around(position))
+                .then(|| span_to_repair(&self.log, verifier, position))
                 .transpose()
         })?;
         let Some(span) = span.filter(|span| !span.is_intact) else {
@@ -425,6 +452,8 @@ impl MessageStore {
                 if !span.is_intact {
                     // Skip the corrupted span, but fail if it awaits repair.
                     self.is_record_lost(position)?;
+                    let ranges = &self.log.corrupted_ranges;
+                    ranges.mark_skipped_if_repairable(&span.range);
                 } else if let Some(bytes) = verifier.unverified_record(position)?
                     && let Some(record) = StoredRecord::parse(bytes, false)
                     && let Some(offset) = record.offset_in(queue.topic(), queue.queue_id())
@@ -474,6 +503,7 @@ impl MessageStore {
             self.log
                 .corrupted_ranges
                 .count(|totals| totals.rebuilt_queue_entry_count += count as u64);
+            self.report_repaired_file(&queue.dir);
         }
     }
 }

@@ -395,6 +395,10 @@ impl MessageStore {
         if max == 0 {
             return empty_outcome(NoMessageInQueue, corrected(0), min, max);
         } else if offset < min {
+            // The queue's first records may return to it after their repair.
+            if self.log.corrupted_ranges.has_pending_gaps() {
+                return empty_outcome(ServiceNotAvailable, offset, min, max);
+            }
             return empty_outcome(OffsetTooSmall, corrected(min), min, max);
         } else if offset == max {
             return empty_outcome(OffsetOverflowOne, corrected(offset), min, max);

@@ -176,6 +176,8 @@ impl MessageStore {
     ///
     /// If the index cannot be written.
     pub fn delete_light_queues(&self, topic: &str, position: u64) -> Result<(), StoreError> {
+        self.exclude_skipped_records(topic, position);
+
         let light_index = &self.queues.light_queue_index;
         let remove = |page: Vec<(String, LightQueueOffsetSummary)>| {
             if page.is_empty() {

@@ -4,6 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use super::retention::add_missing_oldest_files;
 use super::{
     LastShutdown, MessageStore, StoreDirLock, abort_file, began_in_this_boot, create_abort_file,
     lock,
@@ -143,7 +144,8 @@ impl RecoveredStoreComponents {
         }
 
         // Phase 2: open the files. `lost_tail` marks a log that may have lost its newest records.
-        let (log, compaction_point_file) = open_log(config, disk)?;
+        let recorded_start = saved_flush_state.map_or(u64::MAX, |state| state.log_start);
+        let (log, compaction_point_file) = open_log(config, disk, recorded_start)?;
         let queues = open_queues(config, disk, &log)?;
         let lost_tail = open_lost_tail_marker(config, disk, &log)?;
 
@@ -183,7 +185,8 @@ impl RecoveredStoreComponents {
             previous_stop,
             &saved_checkpoint,
             recovery_checkpoint,
-        )?;
+        )
+        .map_err(|error| log.locate_read_error(error))?;
         let end = recovery_result.end_phy_offset;
 
         // If recovery found a different or shorter log than before, the log may lack records that
@@ -216,7 +219,11 @@ impl RecoveredStoreComponents {
         // written again and synced right away.
         let mut flushed_offset = certainly_flushed_offset(was_clean, flush_state, end, config)
             .max(log.min_offset().max(previous_stop.flushed_offset).min(end));
-        flush_state_file.begin(flushed_offset, recovery_result.has_lost_synced_records)?;
+        flush_state_file.begin(
+            log.min_offset(),
+            flushed_offset,
+            recovery_result.has_lost_synced_records,
+        )?;
         if io_failed {
             log.rewrite_and_sync(flushed_offset, end)?;
             flushed_offset = end;
@@ -234,10 +241,10 @@ impl RecoveredStoreComponents {
 
         // Phase 5: index the entries of a Raft log, save the results of the recovery, and mark the
         // store as running.
-        let raft_frame_index = match compaction_point_file {
-            Some(point) => Some(RaftFramePositionIndex::open(log.clone(), point, end)?),
-            None => None,
-        };
+        let raft_frame_index = compaction_point_file
+            .map(|point| RaftFramePositionIndex::open(log.clone(), point, end))
+            .transpose()
+            .map_err(|error| log.locate_read_error(error))?;
 
         let checkpoint = invalidate_stale_checkpoints(
             &**disk,
@@ -337,10 +344,11 @@ fn drop_cached_queues_and_index(config: &StoreConfig, disk: &dyn Disk) -> Result
 }
 
 /// Opens the files of the commit log. For a Raft log, also returns the file that records up to
-/// which point the log was compacted.
+/// which point the log was compacted. `recorded_start` is the log's start in the file `flushed`.
 fn open_log(
     config: &StoreConfig,
     disk: &Arc<dyn Disk>,
+    recorded_start: u64,
 ) -> Result<
     (
         Arc<CommitLogSegments>,
@@ -354,11 +362,20 @@ fn open_log(
         disk.clone(),
     )?);
     let is_raft_log = config.raft_log.is_some();
+    if !is_raft_log && !add_missing_oldest_files(&log, config, recorded_start)? {
+        tracing::warn!(
+            from = recorded_start,
+            to = log.min_offset(),
+            "the oldest commit log files were deleted while this broker was stopped, and count as expired"
+        );
+    }
     log.check_complete(is_raft_log)?;
     log.set_read_ahead(config.read_ahead);
 
     let compaction_point_file = match config.raft_log {
-        Some(_) => Some(frame::prepare_recovery(&log)?),
+        Some(_) => {
+            Some(frame::prepare_recovery(&log).map_err(|error| log.locate_read_error(error))?)
+        }
         None => None,
     };
 

@@ -193,9 +193,7 @@ impl MessageStore {
         let offset = record.queue_offset;
         let mut units = Vec::with_capacity(1);
         if (queue.min_offset()..queue.max_offset()).contains(&offset) {
-            let errors = &self.log.read_error_logger;
-            self.verified_units(&queue, offset, 1, &mut units)
-                .map_err(|error| errors.of_queue(queue.topic(), queue.queue_id(), error))?;
+            self.read_verified_units(&queue, offset, 1, &mut units)?;
         }
         Ok(units.pop().is_some_and(|unit| is_unit_of(unit, record)))
     }
@@ -339,7 +337,9 @@ impl MessageStore {
         offset: i64,
     ) -> Result<Option<Bytes>, ReadError> {
         let unit = self.query_consume_queue(topic, queue_id, offset, 1)?.pop();
-        let position = unit.and_then(|(position, ..)| u64::try_from(position).ok());
+        let position = unit
+            .filter(|(_, size, _)| *size != CqUnit::FILLER.size)
+            .and_then(|(position, ..)| u64::try_from(position).ok());
         position.map_or(Ok(None), |position| self.record_at_known_position(position))
     }
 
@@ -503,7 +503,7 @@ impl MessageStore {
     ///
     /// # Errors
     ///
-    /// If a file cannot be read now.
+    /// If a file cannot be read now, or if the index may lack records until it is rebuilt.
     pub fn query(
         &self,
         topic: &str,
@@ -524,7 +524,7 @@ impl MessageStore {
     ///
     /// # Errors
     ///
-    /// If a file cannot be read now.
+    /// If a file cannot be read now, or if the index may lack records until it is rebuilt.
     pub fn query_below(
         &self,
         topic: &str,
@@ -536,6 +536,14 @@ impl MessageStore {
         let Some(index) = &self.index else {
             return Ok(QueryMessageResult::default());
         };
+
+        // Any record that recovery has skipped may have the key.
+        let ranges = &self.log.corrupted_ranges;
+        if ranges.has_pending_gaps()
+            && let Some(skipped) = ranges.skipped().first()
+        {
+            return Err(ReadError::awaiting_repair(skipped.start));
+        }
 
         // The index is keyed by Java's hash code of the string `topic#key`, which is computed here
         // piece by piece.

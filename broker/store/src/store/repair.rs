@@ -8,21 +8,18 @@ use std::sync::Arc;
 
 use crate::commit_log::frame::{FRAME_HEADER, begins_frame};
 use crate::commit_log::quarantine;
-use crate::commit_log::record::{self, MIN_RECORD, StoredRecord};
+use crate::commit_log::record::{self, MIN_RECORD};
 use crate::commit_log::repair::{
     LogCopy, LogRepairer, RepairOutcome, RepairPlan, outdated_plan_error,
 };
 use crate::commit_log::segment::CommitLogSegment;
 use crate::commit_log::verify::MAX_ITEM_BYTES;
-use crate::consume_queue::{ConsumeQueue, CqUnit};
 use crate::error::{NotWritableReason, StoreError, is_device_error};
 use crate::store::MessageStore;
 use crate::store::encoder::{CommitLogRecordFields, EncodedRecord};
 
 /// The size of the fillers that replace a long range. The last one can be nearly twice as long.
 const FILLER_BYTES: u64 = 1 << 20;
-/// How many unreadable pages of one failed read are examined.
-const EXAMINED_PAGES: usize = 4;
 
 impl MessageStore {
     fn repairer(&self) -> LogRepairer<'_> {
@@ -42,31 +39,31 @@ impl MessageStore {
     /// Looks for the unreadable block on which the latest read has failed, and lists its records for
     /// repair. Returns false if there is no such block, or if the rest of the disk fails too. Blocks.
     pub fn examine_failed_read(&self) -> bool {
-        let Some(range) = self.log.corrupted_ranges.take_failed_read() else {
+        let ranges = &self.log.corrupted_ranges;
+        let _examining = ranges.examination_lock.lock();
+        let Some(range) = ranges.take_failed_read() else {
             return false;
         };
-
-        let repairer = self.repairer();
-        let read = repairer.with_tolerant_verifier(|verifier| verifier.bytes(range).map(drop));
-        let pages = read.into_iter().flat_map(|((), pages)| pages);
-
-        // A page that holds only zeros seems intact, so it has no plan. If a page has none because
-        // the whole disk fails, the next pages fare no better.
-        let plan = pages
-            .take(EXAMINED_PAGES)
-            .find_map(|page| repairer.plan_anchored(page.start).ok()?);
-        let Some(plan) = plan else {
+        let Some(plan) = self.repairer().plan_for_failed_read(range) else {
             return false;
         };
 
         let is_current = self.log.truncation_count() == plan.truncation_count;
         match self.log.at(plan.corrupted.start) {
             Some(segment) if is_current => {
-                self.log.corrupted_ranges.add(plan.corrupted, &segment.path);
+                ranges.add(plan.corrupted, &segment.path);
+                ranges.count_wait();
                 true
             }
             _ => false,
         }
+    }
+
+    /// Whether a read has failed on a range that awaits repair since [`Self::repair_wait_count`]
+    /// returned `wait_count`. That includes an unreadable block, but not a failing disk. Blocks.
+    pub fn has_awaited_repair_since(&self, wait_count: u64) -> bool {
+        self.examine_failed_read();
+        self.repair_wait_count() != wait_count
     }
 
     /// Reads the listed range that begins at `start` again, and plans its repair. Returns `None`,
@@ -74,7 +71,7 @@ impl MessageStore {
     ///
     /// # Errors
     ///
-    /// If the log cannot be read, except for single blocks that an intact record follows.
+    /// If the log cannot be read, except for single blocks next to an intact record.
     pub fn plan_repair(&self, start: u64) -> Result<Option<RepairPlan>, StoreError> {
         let truncation_count = self.log.truncation_count();
         let strict_plan = self.search_for_corruption(start).and_then(|range| {
@@ -102,17 +99,20 @@ impl MessageStore {
 
     /// Returns the bytes of `plan` from this store's own cache of the log's tail, if it has them.
     pub fn cached_copy(&self, plan: &RepairPlan) -> Option<LogCopy> {
-        let mut wanted = Vec::new();
-        let is_cached =
-            self.tail_cache
+        let read = |range: &Range<u64>| {
+            let mut bytes = Vec::new();
+            let append = |piece: &[u8]| bytes.extend_from_slice(piece);
+            let is_cached = self
+                .tail_cache
                 .cursor()
-                .read(plan.wanted.start, plan.wanted.end, |piece| {
-                    wanted.extend_from_slice(piece)
-                });
-        is_cached.then_some(LogCopy {
-            wanted,
+                .read(range.start, range.end, append);
+            is_cached.then_some(bytes)
+        };
+        Some(LogCopy {
+            wanted: read(&plan.wanted)?,
+            anchor: read(&plan.anchor).unwrap_or_default(),
+            preceding: read(&plan.preceding).unwrap_or_default(),
             confirm_offset: u64::MAX,
-            ..LogCopy::default()
         })
     }
 
@@ -133,95 +133,35 @@ impl MessageStore {
             Err(outcome) => return Ok(outcome),
         };
         let pieces = items.iter().map(|item| copy.piece(plan, item));
-
-        // Restore the records' queue entries (*units*) before overwriting the log. If the broker
-        // crashes between the two steps, a later read follows these units and finds the corrupted
-        // range again. Recovery never skips an unreadable range, and loading a queue may need it.
-        if !plan.is_unreadable() {
-            for (_, bytes) in pieces.clone() {
-                self.restore_unit(plan, bytes)?;
-            }
-        }
         self.overwrite(plan, pieces, || repairer.segment_for(plan))?;
 
         repairer
             .finish(plan, items.len())
             .map_err(self.read_error())?;
+        self.dispatch_repaired_records();
         Ok(RepairOutcome::Repaired)
-    }
-
-    /// Restores the queue entry of a repaired record, if recovery had to skip that record. The
-    /// entry is then a filler, or is missing at the end of its queue.
-    fn restore_unit(&self, plan: &RepairPlan, bytes: &[u8]) -> Result<(), StoreError> {
-        let Some(record) = StoredRecord::parse(bytes, false) else {
-            return Ok(());
-        };
-        let Some(queue) = self.try_find_queue(record.topic, record.queue_id)? else {
-            return Ok(());
-        };
-        if queue.is_light_queue || !record::enters_queue(record.sys_flag) {
-            return Ok(());
-        }
-
-        let stored = self.queues.unit(&queue, record.queue_offset)?;
-        let unit = CqUnit::of(&record, &self.config.delay_levels_ms);
-        if stored.is_some_and(CqUnit::is_filler) {
-            self.queues
-                .replace_units(&queue, &[(record.queue_offset, unit)], || true)
-                .map_err(|e| StoreError::io("write a queue in", &self.config.root, e))?;
-        } else if record.queue_offset >= queue.max_offset() {
-            self.append_skipped_unit(plan, &queue, record.queue_offset, unit)?;
-        }
-        Ok(())
-    }
-
-    /// Adds the entry of a repaired record to the end of its queue, if the record continues that
-    /// queue. It does not if its topic was deleted since, or if a new message has taken its offset.
-    fn append_skipped_unit(
-        &self,
-        plan: &RepairPlan,
-        queue: &Arc<ConsumeQueue>,
-        offset: i64,
-        unit: CqUnit,
-    ) -> Result<(), StoreError> {
-        let end_offset = queue.max_offset();
-        if end_offset <= queue.min_offset() || unit.phy_offset as u64 >= self.confirm_offset() {
-            return Ok(());
-        }
-        let last_unit = self.queues.unit(queue, end_offset - 1)?;
-        if !last_unit.is_some_and(|last| !last.is_filler() && last.phy_offset < unit.phy_offset) {
-            return Ok(());
-        }
-
-        let writer = self.writer.lock();
-        let append_state = self.append_state.lock();
-        let is_current = self.log.truncation_count() == plan.truncation_count;
-        if is_current && queue.end_offset() == end_offset {
-            self.queues.push(queue, offset, unit)?;
-            self.queues.reset_next_append_offset(queue);
-        }
-        drop((append_state, writer));
-
-        // Other threads may have left their writes to the holder of the writer lock.
-        self.drive();
-
-        // No later recovery replays the record, so its entry must be on disk before the repair.
-        let force_sync = true;
-        self.save_offsets(force_sync)
     }
 
     /// Gives up the records that `plan` wants, because no intact copy is available. Saves the
     /// corrupted bytes in the directory `quarantine`, and overwrites them with fillers. Consumers,
-    /// slaves and Apache's broker can then read past the range. Blocks.
+    /// slaves and Apache's broker can then read past the range. If the range is the oldest file of
+    /// the log, and that file is missing, it counts as expired instead. Blocks.
     ///
     /// # Errors
     ///
-    /// If the log cannot be read or written, or was truncated since the plan was made.
+    /// If the log cannot be read or written, or was truncated since the plan was made. For an
+    /// unreadable range, also if it has become readable again, or if the rest of the disk fails too.
     pub fn give_up(&self, plan: &RepairPlan) -> Result<(), StoreError> {
-        // A missing file is given up as a whole. Only its placeholder is overwritten, so that the
-        // file can still be put back.
         let segment = self.log.at(plan.wanted.start);
         let segment = segment.ok_or_else(outdated_plan_error)?;
+        if segment.is_missing && self.expire_missing_segment(segment.base_offset)? {
+            self.dispatch_repaired_records();
+            return Ok(());
+        }
+        self.repairer().check_disk_works(plan)?;
+
+        // A missing file is given up as a whole. Only its placeholder is overwritten, so that the
+        // file can still be put back.
         let range = if segment.is_missing || plan.is_unreadable() {
             plan.corrupted.clone()
         } else {
@@ -237,9 +177,13 @@ impl MessageStore {
             quarantine::keep(&self.log, &self.config.root, range.clone());
             self.overwrite(plan, fillers, || Ok(segment))?;
             self.repairer()
-                .list_remaining_corruption(plan)
+                .list_remaining_corruption(plan, range.end)
                 .map_err(self.read_error())?;
         } else {
+            // Readers skip a lost range only if they can read it.
+            if plan.is_unreadable() {
+                self.overwrite(plan, std::iter::empty::<(u64, &[u8])>(), || Ok(segment))?;
+            }
             self.log.corrupted_ranges.mark_lost(range.start);
         }
 
@@ -248,6 +192,7 @@ impl MessageStore {
             totals.lost_count += 1;
             totals.latest_loss = Some(loss);
         });
+        self.dispatch_repaired_records();
         Ok(())
     }
 
@@ -360,11 +305,27 @@ impl MessageStore {
 
         let segment = open_segment()?;
         let is_segment_full = segment.end() <= self.written_offset();
-        repairer.write(plan, &segment, pieces, is_segment_full)?;
-        let sync_result = self.log.sync(&segment);
-        drop(flush_guard);
 
-        sync_result.map_err(|e| {
+        // An unreadable page is replaced as a whole. If the log ends in it, that would erase the
+        // records that were written since the plan was made.
+        let shares_page_with_writer = plan.replaces_page_past(plan.corrupted.end);
+        let writer = shares_page_with_writer.then(|| self.writer.lock());
+        let write_result = if shares_page_with_writer && self.written_offset() > plan.corrupted.end
+        {
+            Err(outdated_plan_error())
+        } else {
+            repairer.write(plan, &segment, pieces, is_segment_full)
+        };
+        drop(writer);
+
+        let sync_result = write_result.map(|()| self.log.sync(&segment));
+        drop(flush_guard);
+        if shares_page_with_writer {
+            // Other threads may have left their writes to the holder of the writer lock.
+            self.drive();
+        }
+
+        sync_result?.map_err(|e| {
             // Linux reports a failed write only once, and this error may concern a new record in
             // the same file. A later sync would not notice that loss, so mark the store as failed.
             self.poison(format!("fdatasync {}: {e}", segment.path.display()));

@@ -72,7 +72,7 @@ impl MessageStore {
         // The *queue table* is a file that records each queue's range of offsets. Remove it before
         // the queues shrink. Otherwise the next start would find the queues shorter than recorded,
         // and conclude that data was lost.
-        remove_queue_table(&*self.disk, &self.config)?;
+        self.remove_queue_table_until_sync(&mut checkpoint)?;
 
         let last_record_position = match retry_on_shortage(|| self.queues.truncate_to(position)) {
             // `u64::MAX` means that no queue points to any record.
@@ -108,8 +108,8 @@ impl MessageStore {
         self.reset_recovery_checkpoint(&mut checkpoint, last_record_position, are_entries_written)
     }
 
-    /// Does the part of a truncation that precedes taking its locks: syncs the log, and loads all
-    /// queues.
+    /// Does the part of a truncation that precedes taking its locks: syncs the log, loads all
+    /// queues, and checks the key index.
     fn prepare_truncation(&self, position: u64) -> Result<(), StoreError> {
         // Write and sync the bytes that stay in the log. Some of them may be only in the tail
         // cache, which the truncation empties.
@@ -120,12 +120,16 @@ impl MessageStore {
         // descriptors with all locks held. Therefore load all queues now, while a temporary error
         // can simply be returned. Any other error is ignored here, because it occurs again when the
         // queues are truncated.
-        if let Err(error) = self.queues.load_all()
+        if let Err(error) = self.queues.prepare_truncation(position)
             && (error.is_descriptor_shortage() || error.is_device_error())
         {
             return Err(error);
         }
-        Ok(())
+
+        match &self.index {
+            Some(index) => index.prepare_truncation(position),
+            None => Ok(()),
+        }
     }
 
     /// Writes the entries of the queues and the index that are only in memory. Returns false if the
@@ -349,6 +353,7 @@ impl MessageStore {
         // Nothing remains to be flushed, neither from this process nor from the broker's previous
         // run.
         self.flush_state_file.record_start(position)?;
+        self.flush_state_file.record_deletion(position);
         self.previous_run_end_phy_offset.store(0, Ordering::Release);
 
         self.log.clear(position)?;
@@ -490,16 +495,18 @@ impl MessageStore {
         self.truncation_count.load(Ordering::Acquire)
     }
 
-    /// Returns the start position of the first gap in the log. A gap is a missing log file between
-    /// two existing log files.
+    /// Returns the start position of the first gap in the log. A gap is a missing log file after one
+    /// that exists.
     pub fn first_missing(&self) -> Option<u64> {
+        let first_file = self.log.first_file()?;
         self.log
             .missing()
-            .first()
+            .iter()
             .map(|segment| segment.base_offset)
+            .find(|start| *start > first_file.base_offset)
     }
 
-    /// Whether `position` lies in a gap of the log. See [`Self::first_missing`].
+    /// Whether `position` lies in a log file that is missing but has not expired.
     pub fn is_file_missing(&self, position: u64) -> bool {
         self.log.is_lost(position)
     }

@@ -7,10 +7,15 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
+use crate::commit_log::scan::is_valid_scan_start;
+use crate::commit_log::segment::CommitLogSegments;
+use crate::config::StoreConfig;
 use crate::error::{NotWritableReason, StoreError, error_chain};
 use crate::fs::disk::{Disk, DiskUsage};
 use crate::put::AppendPriority;
+use crate::recovery::checkpoint::{CheckpointReadResult, CrashRecoveryCheckpoint};
 use crate::store::MessageStore;
+use crate::store::dynamic_config::DynamicStoreConfig;
 
 /// The number of bytes on the disk that no append may use. They are kept for queue files and
 /// metadata files. On a small disk, 1 % of the disk's size is kept instead.
@@ -29,6 +34,47 @@ fn modified_ms(disk: &dyn Disk, path: &Path) -> io::Result<i64> {
 enum SegmentDeletionReason {
     Expired,
     Forced,
+    /// The file is missing, and no other member has a copy.
+    Missing,
+}
+
+/// Adds placeholders for the oldest files of a plain log if they are missing, so that they are
+/// repaired. `recorded_start` is where the log started when this broker last used it.
+///
+/// Returns false if files are missing, but count as expired.
+pub(super) fn add_missing_oldest_files(
+    log: &CommitLogSegments,
+    config: &StoreConfig,
+    recorded_start: u64,
+) -> Result<bool, StoreError> {
+    let missing_bytes = log.min_offset().saturating_sub(recorded_start);
+    if missing_bytes == 0 {
+        return Ok(true);
+    }
+
+    // Apache's broker does not record which files it deletes.
+    let offsets = CrashRecoveryCheckpoint::read(&config.root);
+    let was_used_by_apache = matches!(offsets, Ok(CheckpointReadResult::Outdated));
+
+    // Administrators delete the oldest files to free a full disk. Copying them back would undo that.
+    let limits = DynamicStoreConfig::new(config);
+    let max_percent = limits
+        .clean_forcibly_percent()
+        .unwrap_or_else(|| limits.warning_level_percent());
+    let mut usage = log.disk.usage(log.dir()).unwrap_or_default();
+    usage.free_bytes = usage.free_bytes.saturating_sub(missing_bytes);
+    let is_short_of_space = usage.ratio() * 100.0 > max_percent;
+
+    // Recovery removes missing files that no record follows, which would move the log's end back.
+    let has_record = log
+        .all()
+        .iter()
+        .any(|segment| is_valid_scan_start(log, segment.base_offset).unwrap_or(false));
+
+    if has_record && !was_used_by_apache && !is_short_of_space {
+        log.extend_back_to(recorded_start)?;
+    }
+    Ok(log.min_offset() <= recorded_start)
 }
 
 impl MessageStore {
@@ -300,6 +346,9 @@ impl MessageStore {
             return Ok(false);
         }
 
+        self.flush_state_file
+            .record_deletion(segment_start + self.log.segment_size());
+
         // `remove_first` returns false for the only segment of the log, which is never deleted.
         let removal = self.log.remove_first();
         if matches!(removal, Ok(false)) {
@@ -314,6 +363,13 @@ impl MessageStore {
         let reason_text = match deletion_reason {
             SegmentDeletionReason::Expired => "it has expired",
             SegmentDeletionReason::Forced => "the disk is nearly full",
+            SegmentDeletionReason::Missing => {
+                tracing::warn!(
+                    segment = segment_start,
+                    "the oldest commit log file is missing and counts as expired, because no copy is available"
+                );
+                return Ok(true);
+            }
         };
         tracing::info!(
             segment = segment_start,
@@ -321,6 +377,20 @@ impl MessageStore {
             "a commit log file was deleted, because {reason_text}"
         );
         Ok(true)
+    }
+
+    /// Lets the missing file at `segment_start` expire if it is the oldest one, and returns whether
+    /// it has. The next round of retention removes its queue entries.
+    pub(super) fn expire_missing_segment(&self, segment_start: u64) -> Result<bool, StoreError> {
+        // Dispatching continues at the confirm offset, so that position must stay in the log.
+        if segment_start + self.log.segment_size() > self.confirm_offset() {
+            return Ok(false);
+        }
+
+        let reason = SegmentDeletionReason::Missing;
+        let has_expired = self.delete_oldest_segment(segment_start, reason, self.disk_percent())?;
+        self.log.corrupted_ranges.remove(0..self.log.min_offset());
+        Ok(has_expired)
     }
 
     /// Prepares the deletion of the oldest segment, and returns whether it may be deleted.
@@ -359,8 +429,10 @@ impl MessageStore {
         let ranges = &self.log.corrupted_ranges;
         let may_be_repaired =
             ranges.are_reads_held() && ranges.around(oldest.base_offset).is_some();
-        let first_file = self.log.all().into_iter().find(|file| !file.is_missing);
-        let Some(file) = first_file.filter(|_| !oldest.is_missing || may_be_repaired) else {
+        if oldest.is_missing && !may_be_repaired {
+            return Ok(Some(SegmentDeletionReason::Expired));
+        }
+        let Some(file) = self.log.first_file() else {
             return Ok(Some(SegmentDeletionReason::Expired));
         };
 
@@ -387,14 +459,24 @@ impl MessageStore {
     /// Removes the queue entries and index entries that point into deleted log segments.
     fn expire(&self) -> Result<(), StoreError> {
         let min = self.log.min_offset();
-        match self.queues.expire(min) {
+        let queues_result = match self.queues.expire(min) {
             // Only the index of the light queues reports damage here.
-            Err(StoreError::Damaged(_)) => self.rebuild_light_queues(|| true)?,
-            result => result?,
-        }
-        self.index
+            Err(StoreError::Damaged(_)) => {
+                self.request_light_queue_check();
+                Ok(())
+            }
+            Err(error) if error.is_device_error() => {
+                self.request_light_queue_check();
+                Err(error)
+            }
+            result => result,
+        };
+
+        let index_result = self
+            .index
             .as_ref()
-            .map_or(Ok(()), |index| index.expire(min))
+            .map_or(Ok(()), |index| index.expire(min));
+        queues_result.and(index_result)
     }
 }
 

@@ -1,14 +1,18 @@
 //! Repairs the parts of the log that recovery needs, before the store is opened.
 //!
-//! Recovery can only skip a corrupted record, which is then missing from the key index and the light
-//! queues. In a Raft log, it cannot even do that, and removes the rest of the log. With the log
-//! repaired first, neither happens.
+//! Recovery can only skip a corrupted record, and adding that record later can take a rebuild of the
+//! key index and the light queues. In a Raft log, recovery cannot even do that, and removes the rest
+//! of the log. With the log repaired first, neither happens.
+
+mod unreadable;
 
 use std::io;
 use std::ops::Range;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::open::lock_and_check;
+use super::retention::add_missing_oldest_files;
 use super::{MessageStore, StoreDirLock, abort_file};
 use crate::commit_log::frame::{self, RaftCompactionPointFile};
 use crate::commit_log::record::HeaderCheck;
@@ -25,14 +29,41 @@ use crate::recovery::flush_mark::CommitLogFlushStateFile;
 ///
 /// Only ranges before the durable end are repaired, and only if an intact record follows them. A log
 /// whose very end is invalid may be an older copy. Recovery must see that, and report the loss.
+/// [`Self::open_unreadable`] makes an exception for blocks that the disk cannot read.
 pub struct StoppedLog {
     log: CommitLogSegments,
     /// The durable end, or the end of the last file if that comes first.
     end: u64,
+    durable_end: u64,
+    root: PathBuf,
     _store_dir_lock: StoreDirLock,
 }
 
 impl StoppedLog {
+    fn open(config: &StoreConfig, disk: &Arc<dyn Disk>) -> Result<Self, StoreError> {
+        let store_dir_lock = lock_and_check(config)?;
+        let (_, flush_state) = CommitLogFlushStateFile::open(Arc::clone(disk), &config.root)?;
+        let durable_end = flush_state.map_or(0, |state| state.flushed_offset);
+
+        // The log knows where it starts, so its first files can be found missing too.
+        let directory = config.commit_log_dir();
+        let log = CommitLogSegments::open(directory, config.segment_size, Arc::clone(disk))?;
+        if config.raft_log.is_some() {
+            let (_, start) = RaftCompactionPointFile::read(log.dir())?;
+            log.extend_back_to(start)?;
+        } else if let Some(state) = flush_state {
+            add_missing_oldest_files(&log, config, state.log_start)?;
+        }
+
+        Ok(Self {
+            end: durable_end.min(log.last_end()),
+            log,
+            durable_end,
+            root: config.root.clone(),
+            _store_dir_lock: store_dir_lock,
+        })
+    }
+
     /// Verifies the parts of the log that recovery will read. Returns `None` if they are intact, or
     /// if this broker has never synced the log. Blocks.
     ///
@@ -43,26 +74,11 @@ impl StoppedLog {
         config: &StoreConfig,
         disk: &Arc<dyn Disk>,
     ) -> Result<Option<Self>, StoreError> {
-        let store_dir_lock = lock_and_check(config)?;
-        let (_, flush_state) = CommitLogFlushStateFile::open(Arc::clone(disk), &config.root)?;
-        let durable_end = flush_state.map_or(0, |state| state.flushed_offset);
-        if durable_end == 0 {
+        let stopped = Self::open(config, disk)?;
+        if stopped.durable_end == 0 {
             return Ok(None);
         }
 
-        let directory = config.commit_log_dir();
-        let log = CommitLogSegments::open(directory, config.segment_size, Arc::clone(disk))?;
-        if config.raft_log.is_some() {
-            // A Raft log knows where it starts, so its first files can be found missing too.
-            let (_, start) = RaftCompactionPointFile::read(log.dir())?;
-            log.extend_back_to(start)?;
-        }
-
-        let stopped = Self {
-            end: durable_end.min(log.last_end()),
-            log,
-            _store_dir_lock: store_dir_lock,
-        };
         stopped.list_corrupted_file_starts(config)?;
         let replay_start = stopped.replay_start(config)?;
         stopped.list_corruption(replay_start..stopped.end)?;
@@ -92,8 +108,12 @@ impl StoppedLog {
             let last_byte = end.saturating_sub(1);
             last_byte - last_byte % self.log.segment_size()
         };
-        let CheckpointReadResult::Valid(offsets) = CrashRecoveryCheckpoint::read(&config.root)?
-        else {
+        // Recovery treats an unreadable checkpoint like a missing one.
+        let checkpoint = match CrashRecoveryCheckpoint::read(&config.root) {
+            Err(error) if error.is_device_error() => CheckpointReadResult::Unavailable,
+            result => result?,
+        };
+        let CheckpointReadResult::Valid(offsets) = checkpoint else {
             return Ok(file_start(self.end));
         };
 
@@ -104,6 +124,11 @@ impl StoppedLog {
         } else {
             offsets.dispatch_synced_phy_offset
         };
+
+        // After a crash, the key index and the table of queues end at their last sync.
+        if !was_clean {
+            start = start.min(offsets.queue_table_end_phy_offset);
+        }
 
         // Recovery identifies the log by the last dispatched record. In a Raft log, it also follows
         // the headers of the entries up to that record.
@@ -187,17 +212,48 @@ impl StoppedLog {
             Err(outcome) => return Ok(outcome),
         };
 
-        let segment = repairer.segment_for(plan)?;
-        let pieces = items.iter().map(|item| copy.piece(plan, item));
-        repairer.write(plan, &segment, pieces, segment.end() <= self.end)?;
-        self.log
-            .sync(&segment)
-            .map_err(|e| StoreError::sync(&segment.path, e))?;
-
+        self.overwrite(plan, items.iter().map(|item| copy.piece(plan, item)))?;
         repairer
             .finish(plan, items.len())
             .map_err(self.read_error())?;
         Ok(RepairOutcome::Repaired)
+    }
+
+    /// Returns up to `max_bytes` unverified bytes from `position` on, for the repair of another
+    /// member's log. The bytes end with their file, and there are none if that file is missing.
+    /// Blocks.
+    ///
+    /// # Errors
+    ///
+    /// If the log cannot be read.
+    pub fn read_range(&self, position: u64, max_bytes: usize) -> Result<Vec<u8>, StoreError> {
+        if self.log.at(position).is_none_or(|file| file.is_missing) {
+            return Ok(Vec::new());
+        }
+
+        let mut bytes = vec![0; max_bytes];
+        let read = self.log.read_unreported(position, &mut bytes);
+        bytes.truncate(read.map_err(self.read_error())?);
+        Ok(bytes)
+    }
+
+    /// Writes each piece at its position in the corrupted range of `plan`, and syncs the file.
+    fn overwrite<'a>(
+        &self,
+        plan: &RepairPlan,
+        pieces: impl Iterator<Item = (u64, &'a [u8])>,
+    ) -> Result<(), StoreError> {
+        // Nobody can tell which records an unreadable page had after the durable end.
+        if plan.replaces_page_past(self.durable_end) {
+            CommitLogFlushStateFile::record_loss(Arc::clone(&self.log.disk), &self.root)?;
+        }
+
+        let repairer = self.repairer();
+        let segment = repairer.segment_for(plan)?;
+        repairer.write(plan, &segment, pieces, segment.end() <= self.end)?;
+        self.log
+            .sync(&segment)
+            .map_err(|e| StoreError::sync(&segment.path, e))
     }
 
     /// The number of repairs so far. Pass it to [`MessageStore::count_earlier_repairs`].
@@ -223,5 +279,8 @@ impl MessageStore {
         self.log
             .corrupted_ranges
             .count(|totals| totals.repaired_count += count);
+        if count > 0 {
+            self.report_repaired_file(self.log.dir());
+        }
     }
 }

@@ -9,6 +9,8 @@ use bytes::Buf as _;
 use serde::{Deserialize, Serialize};
 
 use super::checkpoint::TimerCheckpoint;
+use crate::error::is_device_error;
+use crate::fs::bad_block::is_unreadable;
 use crate::fs::disk::{Disk, create_empty, open_or_create, write_all_at};
 use crate::fs::slot_file::DoubleBufferedFile;
 
@@ -242,6 +244,24 @@ pub(crate) fn discard_unsynced_progress(disk: &dyn Disk, dir: &Path) -> io::Resu
     disk.sync_data(&newest_file)
 }
 
+/// Reads the file `newest`. If the disk cannot read this one file, first replaces it with the progress
+/// in the file `synced`, as after a power cut.
+fn read_newest_progress(disk: &dyn Disk, dir: &Path) -> io::Result<Vec<u8>> {
+    let path = dir.join("newest");
+    match disk.read(&path) {
+        Err(error) if is_device_error(&error) => {}
+        result => return result,
+    }
+    if !is_unreadable(disk, dir, || disk.read(&path))? {
+        return disk.read(&path);
+    }
+
+    tracing::error!(path = %path.display(), "an unreadable file is replaced by its last synced version");
+    disk.remove_file(&path)?;
+    discard_unsynced_progress(disk, dir)?;
+    disk.read(&path)
+}
+
 /// The two files that store the delivery progress. The broker resumes from the file `newest`, which
 /// survives `kill -9`. After a power cut, the store first restores `newest` from the file `synced`.
 pub struct TimerProgressFiles {
@@ -272,7 +292,7 @@ impl TimerProgressFiles {
         let newest_path = dir.join("newest");
         let synced_path = dir.join("synced");
 
-        let bytes = match disk.read(&newest_path) {
+        let bytes = match read_newest_progress(&*disk, dir) {
             Ok(bytes) => Some(bytes),
             Err(e) if e.kind() == io::ErrorKind::NotFound => None,
             Err(e) => return Err(e),

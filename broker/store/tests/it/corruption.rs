@@ -1,14 +1,16 @@
 //! Corrupts the files of a store, and repairs them from a second store or gives them up.
 
 use std::fs;
+use std::io::{self, IoSlice};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use store::{
-    Disk, GetMessageStatus, LogCopy, MessageStore, RealDisk, RepairOutcome, RepairPlan, StoppedLog,
-    StoreConfig, VerifyCursor,
+    Disk, DiskUsage, GetMessageStatus, LogCopy, MessageStore, RealDisk, RepairOutcome, RepairPlan,
+    StoppedLog, StoreBackgroundTaskKind, StoreConfig, VerifyCursor,
 };
 use tempfile::TempDir;
 
@@ -20,23 +22,23 @@ const MESSAGE_COUNT: u8 = 100;
 const VICTIM: usize = 20;
 
 /// A stopped store with [`MESSAGE_COUNT`] messages in one queue.
-struct Member {
+pub(crate) struct Member {
     directory: TempDir,
-    config: StoreConfig,
-    records: Vec<Range<u64>>,
+    pub(crate) config: StoreConfig,
+    pub(crate) records: Vec<Range<u64>>,
 }
 
-fn message_body(index: u8) -> Vec<u8> {
+pub(crate) fn message_body(index: u8) -> Vec<u8> {
     vec![index + 1; 250]
 }
 
-fn all_bodies() -> Vec<Vec<u8>> {
+pub(crate) fn all_bodies() -> Vec<Vec<u8>> {
     (0..MESSAGE_COUNT).map(message_body).collect()
 }
 
 impl Member {
     /// Members with the same `time_ms` have the same bytes in their logs.
-    fn new(is_raft: bool, time_ms: i64) -> Self {
+    pub(crate) fn new(is_raft: bool, time_ms: i64) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let config = if is_raft {
             framed(directory.path())
@@ -80,13 +82,13 @@ impl Member {
     }
 
     /// Opens the store, and announces a repair task, so that reads wait instead of skipping.
-    fn start(&self) -> Arc<MessageStore> {
+    pub(crate) fn start(&self) -> Arc<MessageStore> {
         let store = open(self.config.clone());
         store.on_corruption(Box::new(|| {}));
         store
     }
 
-    fn first_log_file(&self) -> PathBuf {
+    pub(crate) fn first_log_file(&self) -> PathBuf {
         let plain_directory = self.directory.path().join("commitlog");
         let directory = self.config.commit_log_path.as_ref();
         directory
@@ -195,7 +197,7 @@ pub(crate) fn scrub(store: &MessageStore) -> Vec<Range<u64>> {
 }
 
 /// Reads the queue like a consumer, which repeats a read that has failed.
-fn consume(store: &MessageStore) -> Vec<Vec<u8>> {
+pub(crate) fn consume(store: &MessageStore) -> Vec<Vec<u8>> {
     let mut received = Vec::new();
     let mut offset = 0;
     for _ in 0..MESSAGE_COUNT {
@@ -389,6 +391,38 @@ fn a_rebuild_from_the_log_keeps_the_records_after_a_corrupted_one() {
             RepairOutcome::Repaired
         );
         assert_eq!(consume(&store), all_bodies());
+    }
+}
+
+#[test]
+fn a_skipped_last_record_returns_to_its_queue_unless_its_offset_is_taken() {
+    for is_offset_taken in [false, true] {
+        let [mut member, other_member] = [(); 2].map(|()| Member::new(false, 1_000));
+        member.append_to_another_queue();
+        other_member.append_to_another_queue();
+        member.corrupt(member.records.last().unwrap().start + 35);
+        member.delete_derived_files();
+
+        // No background thread saves the entry, so the repair itself has to do that.
+        member.config.spawns_background_threads = false;
+        let store = member.start();
+        let mut expected = all_bodies();
+        assert_eq!(store.max_offset("t", 0), i64::from(MESSAGE_COUNT) - 1);
+        if is_offset_taken {
+            put(&store, "t", 0, b"newer");
+            *expected.last_mut().unwrap() = b"newer".to_vec();
+        }
+        store.step(store::StoreBackgroundTaskKind::SyncQueues);
+
+        let outcome = repair(&store, &other_member.start());
+        assert_eq!(outcome, RepairOutcome::Repaired);
+        assert_eq!(consume(&store), expected);
+
+        crash(store);
+        let store = member.start();
+        assert_eq!(consume(&store), expected);
+        let next_offset = put(&store, "t", 0, b"next").queue_offset;
+        assert_eq!(next_offset, i64::from(MESSAGE_COUNT));
     }
 }
 
@@ -662,21 +696,24 @@ fn a_body_that_imitates_a_record_is_not_taken_for_corruption() {
     assert_eq!(store.corruption_report(), Default::default());
 }
 
+fn assert_loss_is_reported_until_acknowledged(member: &Member) {
+    for (is_reported, is_acknowledged) in [(true, false), (true, true), (false, false)] {
+        let store = member.start();
+        assert_eq!(store.has_lost_synced_records(), is_reported);
+        if is_acknowledged {
+            store.acknowledge_lost_records();
+        }
+        store.shutdown();
+    }
+}
+
 #[test]
 fn the_loss_of_the_whole_log_is_reported_until_it_is_acknowledged() {
     for is_raft in [false, true] {
         let member = Member::new(is_raft, 1_000);
         fs::remove_dir_all(member.first_log_file().parent().unwrap()).unwrap();
         fs::remove_dir_all(member.directory.path().join("consumequeue")).unwrap();
-
-        for (is_reported, is_acknowledged) in [(true, false), (true, true), (false, false)] {
-            let store = member.start();
-            assert_eq!(store.has_lost_synced_records(), is_reported);
-            if is_acknowledged {
-                store.acknowledge_lost_records();
-            }
-            store.shutdown();
-        }
+        assert_loss_is_reported_until_acknowledged(&member);
     }
 }
 
@@ -749,14 +786,168 @@ fn a_loss_of_synced_records_is_reported_at_each_start_until_it_is_acknowledged()
         member.corrupt(member.records.last().unwrap().start + 60);
         fs::remove_file(member.directory.path().join("offsets")).unwrap();
         fs::remove_dir_all(member.directory.path().join("consumequeue")).unwrap();
-
-        for (is_reported, is_acknowledged) in [(true, false), (true, true), (false, false)] {
-            let store = member.start();
-            assert_eq!(store.has_lost_synced_records(), is_reported);
-            if is_acknowledged {
-                store.acknowledge_lost_records();
-            }
-            store.shutdown();
-        }
+        assert_loss_is_reported_until_acknowledged(&member);
     }
+}
+
+/// A disk that reports a fixed usage, and counts the bytes that are read.
+#[derive(Default)]
+struct MeteredDisk {
+    usage: DiskUsage,
+    read_bytes: AtomicU64,
+}
+
+impl Disk for MeteredDisk {
+    fn read_at(&self, file: &fs::File, buffer: &mut [u8], position: u64) -> io::Result<usize> {
+        self.read_bytes
+            .fetch_add(buffer.len() as u64, Ordering::Relaxed);
+        RealDisk.read_at(file, buffer, position)
+    }
+
+    fn write_at(&self, file: &fs::File, buffers: &[IoSlice<'_>], at: u64) -> io::Result<usize> {
+        RealDisk.write_at(file, buffers, at)
+    }
+
+    fn sync_data(&self, file: &fs::File) -> io::Result<()> {
+        RealDisk.sync_data(file)
+    }
+
+    fn usage(&self, _: &Path) -> io::Result<DiskUsage> {
+        Ok(self.usage)
+    }
+}
+
+#[test]
+fn a_missing_oldest_file_expires_if_no_member_has_a_copy() {
+    let mut member = Member::new(false, 1_000);
+    member.config.spawns_background_threads = false;
+    let file_bytes = member.config.segment_size;
+    let expired_count = member
+        .records
+        .partition_point(|record| record.start < file_bytes);
+    fs::remove_file(member.first_log_file()).unwrap();
+
+    let store = member.start();
+    let plan = next_plan(&store).unwrap();
+    assert_eq!(plan.wanted, 0..file_bytes);
+    store.give_up(&plan).unwrap();
+    assert_eq!(store.corruption_report(), Default::default());
+    assert_eq!(consume(&store), all_bodies()[expired_count..]);
+    store.step(StoreBackgroundTaskKind::Clean);
+    assert_eq!(store.min_offset("t", 0), expired_count as i64);
+
+    crash(store);
+    assert_eq!(member.start().min_phy_offset(), file_bytes);
+}
+
+#[test]
+fn files_that_retention_or_apache_has_deleted_are_not_missing() {
+    for is_apache in [false, true] {
+        let mut member = Member::new(false, 1_000);
+        member.config.spawns_background_threads = false;
+        if is_apache {
+            fs::remove_file(member.first_log_file()).unwrap();
+            flip_bit(&member.directory.path().join("checkpoint"), 7);
+        } else {
+            let store = open_at(member.config.clone(), TestClock::at(i64::MAX / 2));
+            store.delete_expired_now();
+            store.step(StoreBackgroundTaskKind::Clean);
+            crash(store);
+        }
+
+        let store = member.start();
+        assert!(store.min_phy_offset() > 0, "{is_apache}");
+        assert_eq!(store.corruption_report(), Default::default());
+    }
+}
+
+#[test]
+fn the_oldest_file_is_not_copied_back_to_a_disk_that_it_would_fill() {
+    for (free_file_count, expects_repair) in [(15, false), (17, true)] {
+        let mut member = Member::new(false, 1_000);
+        member.config.clean_file_forcibly_enable = true;
+        member.config.disk_space_clean_forcibly_ratio = 85;
+        member.config.spawns_background_threads = false;
+        fs::remove_file(member.first_log_file()).unwrap();
+
+        let usage = DiskUsage {
+            total_bytes: 100 * member.config.segment_size,
+            free_bytes: free_file_count * member.config.segment_size,
+        };
+        let disk = Arc::new(MeteredDisk {
+            usage,
+            ..Default::default()
+        });
+        let store = try_open(member.config.clone(), TestClock::at(1_000), disk).unwrap();
+        assert_eq!(store.is_file_missing(0), expects_repair);
+        crash(store);
+
+        // The decision holds, even if the disk has more space at the next start.
+        member.config.clean_file_forcibly_enable = false;
+        assert_eq!(member.start().is_file_missing(0), expects_repair);
+    }
+}
+
+#[test]
+fn a_log_that_is_truncated_inside_a_missing_file_continues_and_is_repaired() {
+    let [member, other_member] = [(); 2].map(|()| Member::new(false, 1_000));
+    let file_bytes = member.config.segment_size;
+    let position = member.records[60].start;
+    assert_eq!(position / file_bytes, 1);
+    let name = format!("{file_bytes:020}");
+    fs::remove_file(member.first_log_file().with_file_name(name)).unwrap();
+
+    let store = member.start();
+    let other = other_member.start();
+    store.truncate_to(position).unwrap();
+    assert_eq!(store.max_offset("t", 0), 60);
+    assert!(!store.is_file_missing(position));
+    while store.written_offset() < other.written_offset() {
+        let end = store.written_offset();
+        let mut bytes = Vec::new();
+        other.read_range(end, 5_000, &mut bytes).unwrap();
+        store.append_raw(end, &bytes).unwrap();
+        store.drive_blocking();
+    }
+
+    assert_eq!(next_plan(&store).unwrap().wanted, file_bytes..position);
+    assert_eq!(repair(&store, &other), RepairOutcome::Repaired);
+    assert_eq!(consume(&store), all_bodies());
+}
+
+#[test]
+fn a_step_of_the_repair_of_a_large_file_does_not_read_the_rest_of_that_file() {
+    const FILE_BYTES: u64 = 1 << 30;
+
+    // The first store has a record in the second file, and the other one in the first file.
+    let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let [config, other_config] = directories.each_ref().map(|directory| {
+        let mut config = small(directory.path());
+        config.segment_size = FILE_BYTES;
+        config.spawns_background_threads = false;
+        config
+    });
+    let other = open(other_config);
+    let first_record_end = put(&other, "other", 0, b"first").end_phy_offset;
+    let store = open(config.clone());
+    store.start_at(FILE_BYTES).unwrap();
+    put(&store, "t", 0, b"second");
+    store.shutdown();
+    drop(store);
+    fs::write(config.root.join(format!("commitlog/{:020}", 0)), []).unwrap();
+
+    let disk = Arc::new(MeteredDisk::default());
+    let store = try_open(config, TestClock::at(1_000), disk.clone()).unwrap();
+    disk.read_bytes.store(0, Ordering::Relaxed);
+    let mut copy = LogCopy {
+        confirm_offset: first_record_end,
+        ..LogCopy::default()
+    };
+    other.read_range(0, usize::MAX, &mut copy.wanted).unwrap();
+    let outcome = store.repair(&next_plan(&store).unwrap(), &copy).unwrap();
+
+    assert_eq!(outcome, RepairOutcome::Repaired);
+    let listed = store.corruption_report().awaiting_repair;
+    assert_eq!(listed[0].range, first_record_end..FILE_BYTES);
+    assert!(disk.read_bytes.load(Ordering::Relaxed) < FILE_BYTES / 8);
 }

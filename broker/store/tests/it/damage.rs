@@ -79,10 +79,13 @@ fn ask(store: &MessageStore) {
         }
     }
 
+    // A query that finds the key index corrupted fails until that index is rebuilt.
     for key in 0..20 {
-        store
-            .query("t", &format!("k{key}"), 64, 0, i64::MAX)
-            .unwrap();
+        wait(|| {
+            store.step(store::StoreBackgroundTaskKind::Rebuild);
+            let result = store.query("t", &format!("k{key}"), 64, 0, i64::MAX);
+            result.is_ok()
+        });
     }
 
     store.record_at(store.min_phy_offset()).unwrap();

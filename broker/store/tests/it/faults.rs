@@ -42,7 +42,13 @@ impl Disk for FaultyDisk {
     fn open(&self, path: &std::path::Path, options: &std::fs::OpenOptions) -> io::Result<File> {
         let file = RealDisk.open(path, options)?;
         let inode = file.metadata()?.ino();
-        let preallocated_names = ["checkpoint", "compacted", "flushed", "offsets"];
+        let preallocated_names = [
+            "checkpoint",
+            "compacted",
+            "compacted.bak",
+            "flushed",
+            "offsets",
+        ];
         if preallocated_names.iter().any(|name| path.ends_with(name)) {
             self.preallocated_inodes.lock().insert(inode);
         } else {

@@ -22,6 +22,7 @@ use crate::common::*;
 use crate::corruption::{copy_for, repair_stopped};
 use crate::frames::{commit_all, framed, lead};
 use crate::power::another_boot;
+use crate::unreadable::open_with_repairs;
 
 const MESSAGE_COUNT: usize = 45;
 /// The queues and the index are synced after this many messages. The older version of a file is
@@ -405,7 +406,10 @@ struct Victim<'a> {
 impl<'a> Victim<'a> {
     fn start(original: &'a Original, root: &Path, disk: Arc<dyn Disk>) -> Option<Self> {
         let config = config(original.log, root);
-        let store = try_open(config, TestClock::at(TIME_MS), disk).ok()?;
+
+        // A broker whose recovery needs an unreadable block waits until the other member responds.
+        let store = open_with_repairs(&config, TIME_MS, &disk, Some(&original.store)).ok()?;
+
         // The test repairs between two reads, so a read must fail at once instead of waiting.
         store.on_corruption(Box::new(|| {}));
         store.stop_waiting_for_disk();
@@ -422,13 +426,14 @@ impl<'a> Victim<'a> {
         for _ in 0..MESSAGE_COUNT {
             let listed = self.store.corruption_report().awaiting_repair;
             let Some(first) = listed.first() else {
-                return;
+                break;
             };
             if let Ok(Some(plan)) = self.store.plan_repair(first.range.start) {
                 let copy = copy_for(&plan, &self.original.store);
                 let _ = self.store.repair(&plan, &copy);
             }
         }
+        self.store.step(StoreBackgroundTaskKind::Rebuild);
     }
 
     /// Copies the part of the log that recovery has removed, as a slave or a follower does.

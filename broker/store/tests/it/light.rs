@@ -74,7 +74,7 @@ fn range(store: &MessageStore, queue: &str) -> (i64, i64) {
 
 /// Returns the log positions of a queue's records from `offset` on, reading the queue as a consumer
 /// would.
-fn positions(store: &MessageStore, queue: &str, mut offset: i64) -> Vec<u64> {
+pub(crate) fn positions(store: &MessageStore, queue: &str, mut offset: i64) -> Vec<u64> {
     let mut all = Vec::new();
     while offset < store.max_offset(queue, 0) {
         let (result, bytes, _) = get(store, &request(queue, 0, offset, 32));

@@ -21,3 +21,5 @@ mod model;
 mod power;
 mod rebuild;
 mod truncation_faults;
+mod unreadable;
+mod unreadable_files;

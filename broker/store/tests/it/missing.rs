@@ -355,6 +355,36 @@ fn a_truncated_consume_queue_file_is_rebuilt() {
 }
 
 #[test]
+fn the_lost_end_of_a_queue_is_rebuilt_although_other_queues_were_just_removed() {
+    for is_topic_deleted in [true, false] {
+        let (dir, _) = filled(Shutdown::Clean);
+        let mut config = small(dir.path());
+        config.spawns_background_threads = false;
+        let store = open(config);
+
+        // The table of queues does not count this message yet.
+        put(&store, "t", 0, message(COUNT).as_bytes());
+        put(&store, "removed", 0, b"first");
+        let log_end = put(&store, "removed", 1, b"second").end_phy_offset;
+        store.step(StoreBackgroundTaskKind::Dispatch);
+        if is_topic_deleted {
+            store.delete_topic("removed").unwrap();
+        } else {
+            store.set_queue_end("removed", 0, log_end, 0).unwrap();
+            store.set_queue_end("removed", 1, log_end, 0).unwrap();
+        }
+        crash(store);
+
+        let last_file = format!("consumequeue/t/0/{:020}", COUNT * 20);
+        fs::write(dir.path().join(last_file), []).unwrap();
+        let store = reopen(dir.path());
+        assert_eq!(consume(&store, 0), Vec::from_iter(0..=COUNT));
+        assert_eq!(store.max_offset("removed", 0), 0);
+        assert_eq!(store.max_offset("removed", 1), 0);
+    }
+}
+
+#[test]
 fn queue_units_of_a_deleted_topic_are_not_rebuilt_as_missing() {
     for shutdown in SHUTDOWNS {
         for (sent, truncates) in [(0, false), (3, false), (3, true)] {
