@@ -56,6 +56,9 @@ pub(crate) fn report(context: &BrokerContext) -> BrokerHealthReport {
             .map(|reason| reason.to_string()),
         file_awaiting_repair: file_awaiting_repair(&corruption.awaiting_repair),
         latest_loss: corruption.latest_loss,
+        latest_repaired_file: corruption
+            .latest_repaired_file
+            .map(|path| path.display().to_string()),
         recent_send_failures: broker.node.metrics.failed_sends.recent(RECENT),
         exhausted_quotas: exhausted_quotas(broker),
         known_name_servers,

@@ -198,8 +198,18 @@ impl ControllerRequestProcessor {
         self.raft_thread_events.send(RaftThreadEvent::Wake).is_ok()
     }
 
+    /// The corrupted file that this controller has replaced at its start.
+    pub(crate) fn repaired_file(&self) -> Option<&std::path::Path> {
+        self.shared.repaired_file.get().map(AsRef::as_ref)
+    }
+
     pub(crate) fn add_metrics(&self, page: &mut MetricsPage) {
         self.shared.add_metrics(page);
+        page.file(
+            "rocketmq_controller_repaired_file",
+            "1 for the corrupted file that the controller replaced at its start",
+            self.repaired_file(),
+        );
         page.counter(
             "rocketmq_controller_requests_refused",
             "requests that were rejected because they lacked the required account or certificate",

@@ -20,7 +20,7 @@ use protocol::command::OwnedCorrelationFields;
 use protocol::constants::{EXTERNAL_ADDRESSES, ORDER_TOPIC_CONFIG, external_address_key};
 use protocol::ext::parse_bool;
 use protocol::header::{TABLE_AFTER, TABLE_UP_TO};
-use protocol::health::MISSING_BROKER_GROUPS_FIELD;
+use protocol::health::{MISSING_BROKER_GROUPS_FIELD, REPAIRED_FILE_FIELD};
 use protocol::namespace::{
     NAMESPACE_FIELD, Namespace, NamespaceError, REPLY_TOPIC_SUFFIX, is_shared_topic,
 };
@@ -320,19 +320,24 @@ impl NamesrvRequestProcessor {
         })
     }
 
-    /// Responds with all brokers, and names the broker groups that have gone missing.
+    /// Responds with all brokers, and names the missing broker groups and a repaired file.
     fn cluster_info(&self, connection: &Connection) -> RemotingCommand {
         let mut info = self.state.routes.read().cluster_info();
         if let Some(mapping) = self.address_mapping(connection) {
             external::cluster_info(&mut info, &mapping);
         }
 
+        let mut response = ok_json(&info);
         let missing_groups = self.state.routes.read().missing_broker_groups();
-        if missing_groups.is_empty() {
-            ok_json(&info)
-        } else {
-            ok_json(&info).with_ext(MISSING_BROKER_GROUPS_FIELD, missing_groups.join(";"))
+        if !missing_groups.is_empty() {
+            response = response.with_ext(MISSING_BROKER_GROUPS_FIELD, missing_groups.join(";"));
         }
+        if let Some(controller) = &self.controller
+            && let Some(path) = controller.repaired_file()
+        {
+            response = response.with_ext(REPAIRED_FILE_FIELD, path.display().to_string());
+        }
+        response
     }
 
     /// Responds with the route of a topic. The route has the broker addresses that the client can

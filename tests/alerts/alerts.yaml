@@ -128,6 +128,27 @@ tests:
         runbook: docs/monitoring.md#rocketmqmessageslost
   - {eval_time: 61m, alertname: RocketMQMessagesLost}
 
+- name: a repaired file is named until its server restarts
+  interval: 1m
+  input_series:
+  - {series: 'rocketmq_store_repaired_file{pod="demo-broker-0-0",file="/data/index"}', values: '1x60 stale'}
+  - {series: 'rocketmq_controller_repaired_file{pod="demo-namesrv-0",file="/data/log"}', values: '1x60 stale'}
+  alert_rule_test:
+  - eval_time: 60m
+    alertname: RocketMQFileRepaired
+    exp_alerts:
+    - exp_labels: {severity: warning, pod: demo-broker-0-0, file: /data/index}
+      exp_annotations:
+        summary: demo-broker-0-0 has repaired corrupted data in /data/index
+        description: The disk may be failing. This alert lasts until the server restarts.
+        runbook: docs/monitoring.md#rocketmqfilerepaired
+    - exp_labels: {severity: warning, pod: demo-namesrv-0, file: /data/log}
+      exp_annotations:
+        summary: demo-namesrv-0 has repaired corrupted data in /data/log
+        description: The disk may be failing. This alert lasts until the server restarts.
+        runbook: docs/monitoring.md#rocketmqfilerepaired
+  - {eval_time: 61m, alertname: RocketMQFileRepaired}
+
 - name: a broker that one of two name servers does not know
   interval: 1m
   input_series:

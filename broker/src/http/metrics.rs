@@ -266,6 +266,12 @@ fn add_corruption(page: &mut MetricsPage, broker: &BrokerState) {
         "rebuilds of a corrupted key index, timer index or index of the light queues from the log",
         report.rebuilt_index_count,
     );
+    page.file(
+        "rocketmq_store_repaired_file",
+        "1 for the latest corrupted file that was repaired, rebuilt or replaced",
+        report.latest_repaired_file.as_deref(),
+    );
+
     page.counter(
         "rocketmq_store_scrubbed_bytes",
         "bytes of the log that were verified in the background",

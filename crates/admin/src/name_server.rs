@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use protocol::body::*;
 use protocol::header::*;
-use protocol::health::MISSING_BROKER_GROUPS_FIELD;
+use protocol::health::{MISSING_BROKER_GROUPS_FIELD, NameServerHealthReport, REPAIRED_FILE_FIELD};
 use protocol::{RemotingCommand, request_code, response_code};
 
 use crate::client::{AdminClient, body, header, parse_properties, properties_text, request};
@@ -29,20 +29,23 @@ impl AdminClient {
         .await
     }
 
-    /// Returns the cluster information of one name server, and the names of the missing broker
-    /// groups. A group is missing if it used to accept messages but no longer has a registered
-    /// broker. Apache's name servers never report missing groups.
-    pub async fn cluster_info_and_missing_groups(
+    /// Returns the cluster information of one name server, and its health report. The report of
+    /// Apache's name servers is always empty.
+    pub async fn cluster_info_and_health(
         &self,
         name_server: &str,
-    ) -> Result<(ClusterInfo, Vec<String>)> {
+    ) -> Result<(ClusterInfo, NameServerHealthReport)> {
         let request = RemotingCommand::request(request_code::GET_BROKER_CLUSTER_INFO);
         let response = self.call(name_server, request).await?;
         let missing = response
             .ext(MISSING_BROKER_GROUPS_FIELD)
             .into_iter()
             .flat_map(|names| names.split(';').map(str::to_owned));
-        Ok((body(name_server, &response)?, missing.collect()))
+        let report = NameServerHealthReport {
+            missing_groups: missing.collect(),
+            repaired_file: response.ext(REPAIRED_FILE_FIELD).map(str::to_owned),
+        };
+        Ok((body(name_server, &response)?, report))
     }
 
     /// The route of a topic; `None` if no name server that answers knows the topic.

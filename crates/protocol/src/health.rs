@@ -11,6 +11,18 @@ pub const HEALTH_REPORT_FIELD: &str = "healthReport";
 /// by `;`. A group is missing if it used to accept messages and no longer has a registered broker.
 /// The field is absent if no group is missing.
 pub const MISSING_BROKER_GROUPS_FIELD: &str = "missingBrokerGroups";
+/// Field in the response to GET_BROKER_CLUSTER_INFO with the corrupted file that the name server's
+/// controller has replaced at its start. The field is absent if there was none.
+pub const REPAIRED_FILE_FIELD: &str = "repairedFile";
+
+/// The problems that a name server reports together with its cluster information.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NameServerHealthReport {
+    /// See [`MISSING_BROKER_GROUPS_FIELD`].
+    pub missing_groups: Vec<String>,
+    /// See [`REPAIRED_FILE_FIELD`].
+    pub repaired_file: Option<String>,
+}
 
 /// The replicas of a broker group. Each number includes the master.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,6 +109,10 @@ pub struct BrokerHealthReport {
     /// ranges that were given up since the broker started are considered.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub latest_loss: Option<String>,
+    /// The latest corrupted file or directory that the broker has repaired, rebuilt or replaced
+    /// since it started.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub latest_repaired_file: Option<String>,
     /// The statuses with which send requests have failed in the last half minute. Each status maps
     /// to the number of such failures since the broker started. Client errors are omitted.
     pub recent_send_failures: BTreeMap<String, u64>,

@@ -1,6 +1,7 @@
 //! Builds the response to `/metrics` from values that are read at scrape time.
 
 use std::fmt::{self, Debug};
+use std::path::Path;
 use std::sync::atomic::AtomicU64;
 
 use memory::{MemoryBudget, MemoryPool};
@@ -16,6 +17,11 @@ use protocol::request_code;
 
 /// Names and values of the labels of one series.
 pub type MetricLabels = Vec<(&'static str, String)>;
+
+/// Sanitizes a text so that it can be the value of a label, because the encoder escapes nothing.
+pub fn label_value(text: &str) -> String {
+    text.replace(|c: char| c == '"' || c == '\\' || c.is_control(), "_")
+}
 
 /// The content of one response to `/metrics`, in OpenMetrics format. Pass counter names without the
 /// suffix `_total`, because the encoder adds it.
@@ -42,6 +48,14 @@ impl MetricsPage {
     /// Adds a gauge that is 1 for true and 0 for false.
     pub fn flag(&mut self, name: &str, help: &str, value: bool) {
         self.gauge(name, help, i64::from(value));
+    }
+
+    /// Adds a gauge that is 1 and has `path` in its label `file`. Without a path, the gauge has no
+    /// series.
+    pub fn file(&mut self, name: &str, help: &str, path: Option<&Path>) {
+        let labels = path.map(|path| vec![("file", label_value(&path.to_string_lossy()))]);
+        let rows = labels.map(|labels| (labels, 1_i64));
+        self.gauges(name, help, Vec::from_iter(rows));
     }
 
     /// Adds a gauge with one series for each combination of labels. If `rows` is empty, the

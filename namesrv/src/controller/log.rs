@@ -108,6 +108,8 @@ pub(super) struct ControllerRaftLog {
     persisted_index: u64,
     /// The frame that the leader is proposing.
     proposed_frame: Option<String>,
+    /// The corrupted file because of which [`open`] has set both files aside.
+    pub(super) corrupted_path: Option<PathBuf>,
 }
 
 /// Opens or creates the Raft log and the *hard state* file in `directory`, for the controller with
@@ -127,6 +129,7 @@ pub(super) fn open(
     let state_path = directory.join(HARD_STATE_FILE);
     let log_bytes = read_file(&log_path)?;
     let state_bytes = read_file(&state_path)?;
+    let mut corrupted_path = None;
     let (contents, stored_state) = match verify_files(log_bytes, state_bytes) {
         Ok(files) => files,
         Err(CorruptedFile { name }) => {
@@ -135,6 +138,7 @@ pub(super) fn open(
                 directory.join(name).display()
             );
             set_aside(directory)?;
+            corrupted_path = Some(directory.join(name));
             (RaftLogFileContents::default(), None)
         }
     };
@@ -158,6 +162,7 @@ pub(super) fn open(
         },
         persisted_index: 0,
         proposed_frame: None,
+        corrupted_path,
     };
     // Rewrite the log file, which creates the file if it is missing. It also makes the contents
     // durable, in case the previous process exited before it had synced its last write.
@@ -414,6 +419,7 @@ pub(crate) fn fuzz(json: &[u8]) {
         contents,
         persisted_index: 0,
         proposed_frame: None,
+        corrupted_path: None,
     };
 
     for entry in (log.base().index..=log.last_index()).filter_map(|index| log.entry(index)) {
@@ -508,6 +514,7 @@ mod tests {
 
                 let (log, _, state) = open(directory.path(), "g(n0)".to_owned()).unwrap();
                 assert!(log.last_index() == 0 && state.is_none());
+                assert_eq!(log.corrupted_path.as_ref(), Some(path));
                 if let Some(bytes) = corrupted {
                     let kept_path = path.with_added_extension("corrupted");
                     assert_eq!(fs::read(kept_path).unwrap(), bytes);

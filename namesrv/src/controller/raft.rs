@@ -106,6 +106,9 @@ impl ControllerRaftDriver {
     ) -> Result<Self, RaftDriverError> {
         let (log, hard_state_file, hard_state) =
             log::open(&settings.directory, settings.identity())?;
+        if let Some(path) = &log.corrupted_path {
+            let _ = shared.repaired_file.set(path.clone());
+        }
 
         // The proposal gate admits new entries to the log. It needs no limit on uncommitted data,
         // because only one entry is in flight at a time.

@@ -1,10 +1,12 @@
 //! The state that the Raft thread shares with the tasks that serve requests.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use protocol::controller::{BrokerGroupFailoverStatus, ElectionReason};
-use remoting::metrics::MetricsPage;
+use remoting::metrics::{MetricsPage, label_value};
 use runtime::sync::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -52,6 +54,8 @@ pub(super) struct SharedLeadership {
     /// Notified after each iteration of the Raft thread's loop. That happens at least once per Raft
     /// tick.
     pub(super) raft_loop_iteration_ended: Notify,
+    /// The corrupted file because of which this controller has started without its state.
+    pub(super) repaired_file: OnceLock<PathBuf>,
     started: Instant,
 }
 
@@ -64,6 +68,7 @@ impl SharedLeadership {
         Self {
             state: Mutex::new(state),
             raft_loop_iteration_ended: Notify::new(),
+            repaired_file: OnceLock::new(),
             started: Instant::now(),
         }
     }
@@ -107,7 +112,7 @@ impl SharedLeadership {
         let has_running_member =
             |group: &&BrokerGroupFailoverStatus| group.members.values().any(|m| m.is_alive);
         let to_series = |group: &BrokerGroupFailoverStatus| {
-            let labels = vec![("broker_name", label(&group.broker_name))];
+            let labels = vec![("broker_name", label_value(&group.broker_name))];
             let has_no_master = group.problem.is_some();
             (labels, i64::from(has_no_master))
         };
@@ -126,10 +131,4 @@ impl SharedLeadership {
                 .collect(),
         );
     }
-}
-
-/// Sanitizes a name that was received over the network, so that it can be a metric's label value.
-/// This is needed because the metrics encoder does not escape label values.
-fn label(name: &str) -> String {
-    name.replace(|c: char| c == '"' || c == '\\' || c.is_control(), "_")
 }

@@ -421,6 +421,8 @@ pub(crate) struct NameServerReport {
     pub(crate) cluster: ClusterInfo,
     /// Broker groups that used to accept messages, but no longer have a registered broker.
     pub(crate) missing_groups: Vec<String>,
+    /// The corrupted file that the name server's controller has replaced at its start.
+    pub(crate) repaired_file: Option<String>,
     pub(crate) latency_ms: u64,
 }
 
@@ -737,11 +739,11 @@ impl CacheReader {
             let server = address.clone();
             let fetch = |admin: AdminClient| async move {
                 let started_at = Instant::now();
-                let (cluster, missing_groups) =
-                    admin.cluster_info_and_missing_groups(&server).await?;
+                let (cluster, health) = admin.cluster_info_and_health(&server).await?;
                 Ok(NameServerReport {
                     cluster,
-                    missing_groups,
+                    missing_groups: health.missing_groups,
+                    repaired_file: health.repaired_file,
                     latency_ms: u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX),
                 })
             };

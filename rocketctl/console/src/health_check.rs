@@ -138,6 +138,10 @@ pub(crate) async fn observe_servers(cache: &CacheReader) -> ClusterObservation {
             .map(|(address, response)| NameServerObservation {
                 name: address.clone(),
                 missing_broker_groups: probe(response, |report| report.missing_groups.clone()),
+                repaired_file: response
+                    .value
+                    .as_ref()
+                    .and_then(|report| report.repaired_file.clone()),
             })
             .collect(),
         consumer_groups: Vec::new(),

@@ -81,6 +81,13 @@ pub fn assess(cluster: &ClusterObservation) -> ClusterHealth {
         }
     }
 
+    for server in &cluster.name_servers {
+        if let Some(file) = &server.repaired_file {
+            let reason = Reason::ControllerFileRepaired;
+            findings.push(Finding::new(reason, &[&server.name, file]));
+        }
+    }
+
     // Then report the broker groups and the consumer groups.
     for name in &missing_groups {
         findings.push(Finding::new(Reason::BrokerGroupMissing, &[name]));
@@ -345,6 +352,9 @@ fn assess_broker(
             }
             if let Some(loss) = report.and_then(|report| report.latest_loss.as_ref()) {
                 add_finding(Reason::MessagesLost, &[loss]);
+            }
+            if let Some(file) = report.and_then(|report| report.latest_repaired_file.as_ref()) {
+                add_finding(Reason::FileRepaired, &[file]);
             }
 
             // Report a broker that is not registered with all its name servers. Skip this if a name

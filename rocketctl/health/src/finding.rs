@@ -128,6 +128,14 @@ reasons! {
         "The broker {} of {} has given up corrupted messages: {}.",
         "Consumers skip these messages. The store's quarantine directory keeps the corrupted bytes.",
         "Check the disk, and send the messages again if you can. The broker's log lists every loss. This warning lasts until the broker restarts.";
+    FileRepaired: Warning, Some("RocketMQFileRepaired"),
+        "The broker {} of {} has repaired corrupted data in {}.",
+        "The disk may be failing, and may corrupt more data.",
+        "Check the disk. The broker's log lists every repair. This warning lasts until the broker restarts.";
+    ControllerFileRepaired: Warning, Some("RocketMQFileRepaired"),
+        "The name server {} has replaced the corrupted file {}.",
+        "The disk may be failing. The controller does not vote until it has copied its state.",
+        "Check the disk. This warning lasts until the name server restarts.";
     SendsFailing: Warning, Some("RocketMQSendsFail"),
         "{} has answered sends with {} in the last half minute.",
         "Producers have retried these messages, or have reported errors.",

@@ -47,6 +47,8 @@ pub struct NameServerObservation {
     pub name: String,
     /// The broker groups that this name server reports as no longer registered.
     pub missing_broker_groups: ProbeResult<Vec<String>>,
+    /// The corrupted file that the name server's controller has replaced at its start.
+    pub repaired_file: Option<String>,
 }
 
 /// The registered brokers with one `brokerName`.

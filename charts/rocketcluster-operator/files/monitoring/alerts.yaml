@@ -91,6 +91,13 @@ groups:
       summary: "{{ or $labels.pod $labels.instance }} has given up corrupted messages"
       description: "No intact copy was available, so consumers skip these messages. This alert lasts until the broker restarts."
       runbook: docs/monitoring.md#rocketmqmessageslost
+  - alert: RocketMQFileRepaired
+    expr: rocketmq_store_repaired_file > 0 or rocketmq_controller_repaired_file > 0
+    labels: {severity: warning}
+    annotations:
+      summary: "{{ or $labels.pod $labels.instance }} has repaired corrupted data in {{ $labels.file }}"
+      description: "The disk may be failing. This alert lasts until the server restarts."
+      runbook: docs/monitoring.md#rocketmqfilerepaired
   - alert: RocketMQNotRegistered
     expr: rocketmq_broker_registered_name_servers < rocketmq_broker_known_name_servers
     for: 5m

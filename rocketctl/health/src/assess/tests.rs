@@ -9,6 +9,7 @@ fn healthy() -> ClusterObservation {
     let name_server = |name: &str| NameServerObservation {
         name: name.to_owned(),
         missing_broker_groups: ProbeResult::Ok(Vec::new()),
+        repaired_file: None,
     };
     let broker = |name: &str, is_master, count| BrokerObservation {
         name: name.to_owned(),
@@ -192,6 +193,18 @@ const CASES: &[Case] = &[
         |c| first(c).latest_loss = Some("250 bytes in /log/0 are lost".into()),
         (2, 2),
         &["The broker m of a has given up corrupted messages: 250 bytes in /log/0 are lost."],
+    ),
+    (
+        |c| {
+            c.name_servers[0].name = "n".into();
+            c.name_servers[0].repaired_file = Some("/controller/log".into());
+            first(c).latest_repaired_file = Some("/config/topics.json".into());
+        },
+        (2, 2),
+        &[
+            "The name server n has replaced the corrupted file /controller/log.",
+            "The broker m of a has repaired corrupted data in /config/topics.json.",
+        ],
     ),
     // A corrupted log does not hide failed sends.
     (
