@@ -150,7 +150,9 @@ async fn read_replica(clients: &Clients, group: u8, address: &str) -> Result<Rep
                     "a message has another sender: {}",
                     message.born_host
                 );
-                queue.push(message_id(&message.body));
+                let id = message_id(&message.body);
+                clients.ledger.lock().check_unchanged(group, id, message);
+                queue.push(id);
             }
 
             if messages.is_empty() || queue.len() as i64 >= header.max_offset {

@@ -31,9 +31,15 @@ pub(crate) fn consumer_group(group: u8) -> String {
     format!("consumers-of-{group}")
 }
 
+/// Returns the id with which a body begins, and checks that the padding after the id is unchanged.
 pub(crate) fn message_id(body: &[u8]) -> MessageId {
-    let body = str::from_utf8(body).unwrap();
-    body.split(' ').next().unwrap().parse().unwrap()
+    let body = String::from_utf8_lossy(body);
+    let (id, padding) = body.split_once(' ').unwrap_or((&*body, ""));
+    assert!(
+        padding == "x".repeat(padding.len()),
+        "a body has changed: {id}"
+    );
+    id.parse().expect("a body has changed")
 }
 
 pub(crate) fn messages(response: &RemotingCommand) -> Vec<MessageExt> {
@@ -319,8 +325,20 @@ impl Clients {
 
     pub(crate) async fn transact(&self, target: &Target, commits: bool) {
         let half = self.send_deferred(target, HALF_MESSAGE_PROPERTIES);
-        let Some((id, sent)) = half.await else { return };
-        let outcome = match self.end_transaction(target, &sent, commits).await {
+        if let Some((id, sent)) = half.await {
+            self.decide(target, id, &sent, commits).await;
+        }
+    }
+
+    /// Ends the transaction of the message `id`, and records the outcome in the ledger.
+    pub(crate) async fn decide(
+        &self,
+        target: &Target,
+        id: MessageId,
+        sent: &RemotingCommand,
+        commits: bool,
+    ) {
+        let outcome = match self.end_transaction(target, sent, commits).await {
             _ if !commits => return,
             true => SendOutcome::Acknowledged(None),
             false => SendOutcome::Unknown("the commit has failed".to_owned()),

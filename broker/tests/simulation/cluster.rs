@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -11,6 +11,7 @@ use std::time::Duration;
 use backup::{BackupRepository, BackupSourceStore};
 use broker::Broker;
 use broker_core::node::role::ReplicaRole;
+use fastrand::Rng;
 use futures::FutureExt as _;
 use harness::{Volume, simulation};
 use namesrv::NameServer;
@@ -21,7 +22,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::demanding::limits::OPEN_FILE_LIMIT;
-use crate::ledger::Ledger;
+use crate::ledger::{Ledger, TOPIC};
 use crate::topology::{BROKER_PORT, Mode, NAME_SERVER_PORT, ServerId, Topology};
 
 /// The duration of one simulation step. A message between two hosts takes about one step.
@@ -30,6 +31,10 @@ pub(crate) const SYNC_LATENCY_MS: u64 = 2;
 pub(crate) const CLIENT_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 9, 0, 0));
 /// The IP addresses of all client machines begin with this text.
 pub(crate) const CLIENT_NETWORK: &str = "10.9.0.";
+/// The extension of the directory next to a volume into which its log is moved.
+const MOVED_LOG: &str = "moved-log";
+const QUEUE_ENTRY_BYTES: usize = 20;
+const ZEROED_ENTRY: [u8; QUEUE_ENTRY_BYTES] = [0; QUEUE_ENTRY_BYTES];
 
 #[derive(Default)]
 pub(crate) struct SkewedClock(AtomicI64);
@@ -287,6 +292,7 @@ impl Cluster {
         let clock = Arc::clone(&server.clock);
         let disk = Arc::clone(&server.volume.disk);
         let is_full = server.volume.used_percent() == 100;
+        let is_log_moved = root.with_added_extension(MOVED_LOG).exists();
         let process = self.hosts[&ip].start_process();
         if id.group().is_some() && topology.limits_seed.is_some() {
             process.limit_open_files(OPEN_FILE_LIMIT);
@@ -310,7 +316,9 @@ impl Cluster {
                 return;
             };
             let broker = match result {
-                Err(error) if is_full => return tracing::warn!(%error, "cannot start"),
+                Err(error) if is_full || is_log_moved => {
+                    return tracing::warn!(%error, "cannot start");
+                }
                 broker => started.get_or_init(|| broker.unwrap()),
             };
             signal.cancelled().await;
@@ -388,6 +396,51 @@ impl Cluster {
                 .unwrap();
         });
         fs::remove_dir_all(volume.root.with_added_extension("backups")).unwrap();
+    }
+
+    pub(crate) fn log_directory(&self, id: ServerId) -> PathBuf {
+        let root = &self.servers[&id].volume.root;
+        match self.topology.mode {
+            Mode::DLedger => root.join(format!("dledger-n{}", id.ordinal())),
+            _ => root.join("commitlog"),
+        }
+    }
+
+    pub(crate) fn move_log_away(&self, id: ServerId) {
+        let root = &self.servers[&id].volume.root;
+        fs::rename(self.log_directory(id), root.with_added_extension(MOVED_LOG)).unwrap();
+    }
+
+    pub(crate) fn move_log_back(&mut self, id: ServerId) {
+        self.kill(id);
+        let directory = self.log_directory(id);
+        if directory.exists() {
+            fs::remove_dir_all(&directory).unwrap();
+        }
+
+        let root = &self.servers[&id].volume.root;
+        fs::rename(root.with_added_extension(MOVED_LOG), directory).unwrap();
+    }
+
+    /// Zeroes some entries in the first file of a queue of the main topic, but not the first or the
+    /// last one. Does nothing if the queue is too short for that.
+    pub(crate) fn corrupt_queue(&self, id: ServerId, seed: u64) {
+        let mut rng = Rng::with_seed(seed);
+        let root = &self.servers[&id].volume.root;
+        let directory = root.join(format!("consumequeue/{TOPIC}/{}", rng.u8(..2)));
+        let files = fs::read_dir(directory).into_iter().flatten();
+        let Some(path) = files.map(|entry| entry.unwrap().path()).min() else {
+            return;
+        };
+
+        let mut content = fs::read(&path).unwrap();
+        let (entries, _) = content.as_chunks_mut::<QUEUE_ENTRY_BYTES>();
+        let last_written = entries.iter().rposition(|entry| *entry != ZEROED_ENTRY);
+        if let Some(last @ 2..) = last_written {
+            let first = rng.usize(1..last);
+            entries[first..=rng.usize(first..last)].fill(ZEROED_ENTRY);
+            fs::write(path, content).unwrap();
+        }
     }
 
     /// Whether a running broker has had to wait for an intact copy of a part of its log.

@@ -1,20 +1,21 @@
 //! Tests in which the log of a member is corrupted, in each mode.
 
+mod records;
+
 use std::fs;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
-use fastrand::Rng;
 use harness::Corruption;
 use harness::simulation::{run_seeds, selected_seeds};
+use protocol::response_code;
 use store::CorruptionReport;
 
 use crate::faults::Fault;
-use crate::generator::EpisodeGenerator;
 use crate::history::History;
 use crate::lost_tail::{NAME, SYNC_MS, await_master, master_address, read, send};
-use crate::topology::{Mode, ServerId, Topology};
+use crate::topology::{Mode, ServerId, Topology, group_name};
 
 const REPLICATED_MODES: [Mode; 6] = [
     Mode::FixedAsync,
@@ -28,20 +29,23 @@ const REPLICATED_MODES: [Mode; 6] = [
 const VICTIM: &str = "message 7";
 /// A time in ms within which the scrubber of a new process has verified a small log.
 const SCRUB_MS: u64 = 70_000;
-/// The time within which a member repairs the ranges that it has found, if all members are up.
-const REPAIR_LIMIT_MS: u64 = 2_000;
-const EPISODES: usize = 3;
+/// Almost the longest body that a simulated broker accepts.
+const LARGE_BODY_BYTES: usize = 4_000;
+
+fn create_topic_and_group(history: &mut History) {
+    let clients = Arc::clone(&history.workload.clients);
+    let address = master_address(history);
+    history.cluster.block_on(async move {
+        assert!(clients.create_topic(&address, NAME, "").await);
+        assert!(clients.create_group(&address, NAME).await);
+    });
+}
 
 /// Starts a group, stores some messages, and restarts all members, so that they read these messages
 /// from their files. Returns the bodies of the messages.
 fn start_with_messages(mode: Mode, seed: u64) -> (History, Vec<String>) {
     let mut history = History::start(Topology::of(mode), seed);
-    let clients = Arc::clone(&history.workload.clients);
-    let address = master_address(&history);
-    history.cluster.block_on(async move {
-        assert!(clients.create_topic(&address, NAME, "").await);
-        assert!(clients.create_group(&address, NAME).await);
-    });
+    create_topic_and_group(&mut history);
     let bodies = send(&mut history, "message", 10);
     history.idle(SYNC_MS);
 
@@ -75,7 +79,7 @@ fn corrupt(history: &mut History, member: ServerId, seed: u64) {
         .unwrap();
 }
 
-fn report(history: &mut History, member: ServerId) -> CorruptionReport {
+pub(crate) fn report(history: &mut History, member: ServerId) -> CorruptionReport {
     history
         .cluster
         .with_broker(member, |broker| broker.state.store.corruption_report())
@@ -207,89 +211,96 @@ fn a_single_broker_loses_only_the_corrupted_message_and_reports_it() {
     });
 }
 
-/// Draws changes to records that every member of the master's group has synced.
-fn draw_corruptions(history: &mut History, master: ServerId, rng: &mut Rng) -> Vec<Corruption> {
-    let members = history.cluster.topology.members(master.group().unwrap());
-    let ends = members.iter().map(|id| history.cluster.log_end(*id));
-    let end = ends.min().unwrap() - Corruption::SECTOR_BYTES;
-    history.idle(SYNC_MS);
-
-    let mut start = 0;
-    for id in members {
-        let store = history
-            .cluster
-            .with_broker(id, |broker| Arc::clone(&broker.state.store));
-        start = start.max(store.min_phy_offset());
-    }
-
-    let mut corruptions = Vec::new();
-    while start < end && corruptions.len() < rng.usize(1..=8) {
-        let position = rng.u64(start..end);
-        let kind = rng
-            .choice([Corruption::FlipBit, Corruption::ZeroSector])
-            .unwrap();
-        corruptions.push(kind(position));
-    }
-    corruptions
-}
-
-/// Verifies the whole log of a member at once, and checks that it repairs what it finds in time.
-fn scrub_and_await_repair(history: &mut History, member: ServerId) {
-    let scrubbing = history.cluster.with_broker(member, |broker| {
-        let store = Arc::clone(&broker.state.store);
-        runtime::task::spawn_blocking(move || {
-            let mut remaining = store.begin_scrub();
-            while !remaining.is_empty() {
-                store.scrub(&mut remaining, store.segment_size()).unwrap();
-            }
-        })
-    });
-    history.cluster.block_on(scrubbing).unwrap();
-
-    history.idle(REPAIR_LIMIT_MS);
-    let report = report(history, member);
-    assert_eq!(report.awaiting_repair, [], "{member:?}");
-    assert_eq!(report.latest_loss, None, "{member:?}");
-}
-
-/// Corrupts the log of one member before each episode, so that the corruption is found during
-/// elections, restarts, retention, restores and the filling of empty volumes.
+/// Two members of a dledger group each have a corrupted entry header, and the third member is down.
+/// With an even seed, recovery needs these headers. With an odd seed, only the Raft member does.
 #[test]
-fn every_history_with_a_corrupted_log_keeps_its_promises() {
-    run_seeds(seeds(), |seed| {
-        let mut rng = Rng::with_seed(seed);
-        let topology = Topology::draw_with_mode(mode_of(seed), seed, &mut rng);
-        let history = &mut History::start(topology, rng.u64(..));
+fn two_starting_dledger_members_repair_each_other() {
+    const HA_READ_LOG: i32 = 21_006;
+    const FRAME_MAGIC: &[u8] = b"\xD1RC\x01";
 
-        for _ in 0..EPISODES {
-            let group = rng.u8(..topology.groups);
-            if topology.expires_files {
-                crate::retention::expire_files(history, group, &mut rng);
-            }
-            let master = history.master(group);
-            let corruptions = draw_corruptions(history, master, &mut rng);
-            let mut generator = EpisodeGenerator {
-                rng: &mut rng,
-                topology,
-                master,
-            };
-            let mut episode = generator.any();
+    run_seeds(selected_seeds(0..4), |seed| {
+        let topology = Topology {
+            authenticates: seed % 4 >= 2,
+            ..Topology::of(Mode::DLedger)
+        };
+        let history = &mut History::start(topology, seed);
+        create_topic_and_group(history);
+        let bodies = send(history, &"long ".repeat(600), 35);
+        history.idle(SYNC_MS);
 
-            // Another member must keep its intact copy.
-            let members = topology.members(group);
-            let victim = *rng.choice(&members).unwrap();
-            let replaced = episode.replaced_volumes();
-            if members
-                .iter()
-                .any(|id| *id != victim && !replaced.contains(id))
-            {
-                let corrupt = |corruption| Fault::CorruptLog(victim, corruption);
-                episode.0.splice(..0, corruptions.into_iter().map(corrupt));
-            }
-
-            history.run_episode(&episode);
-            scrub_and_await_repair(history, victim);
-            history.settle();
+        let members = topology.members(0);
+        for member in &members {
+            history.apply(&Fault::Kill(*member));
         }
+        for (ordinal, file_start) in [(0, 0), (1, 65_536)] {
+            let volume = &history.cluster.servers[&members[ordinal]].volume;
+            let file_name = format!("dledger-n{ordinal}/{file_start:020}");
+            let bytes = fs::read(volume.root.join(file_name)).unwrap();
+            let mut headers = (0..bytes.len()).filter(|at| bytes[*at..].starts_with(FRAME_MAGIC));
+            let header = headers.nth(seed as usize % 2 * 8).unwrap() as u64;
+            volume.corrupt_log(Corruption::FlipBit(file_start + header + 12));
+        }
+
+        // The first member waits. With access control, it serves its log only to brokers.
+        history.apply(&Fault::Recover(members[0]));
+        history.idle(SYNC_MS);
+        assert_eq!(history.cluster.readiness(members[0]), None);
+
+        let cluster_name = broker::BrokerConfig::default().broker_cluster_name;
+        let group = format!("{cluster_name}/{}", group_name(0));
+        let fields = [("group", group.as_str()), ("from", "0"), ("to", "100")];
+        let request = harness::request(HA_READ_LOG, &fields);
+        let admin = history.workload.clients.admin.clone();
+        let address = history.cluster.address(members[0]);
+        let reading = async move { admin.invoke(&address, request).await };
+        let response = history.cluster.block_on(reading).unwrap();
+        let expected = if topology.authenticates {
+            (response_code::NO_PERMISSION, 0)
+        } else {
+            (response_code::SUCCESS, 100)
+        };
+        assert_eq!((response.code, response.body.len()), expected);
+
+        history.apply(&Fault::Recover(members[1]));
+        history.idle(SYNC_MS);
+        assert!(read(history, &mut 0) == bodies);
+        for member in &members[..2] {
+            let report = report(history, *member);
+            assert_eq!((report.repaired_count, report.lost_count), (1, 0));
+        }
+    });
+}
+
+#[test]
+fn a_restore_keeps_the_last_log_file_although_its_first_record_is_corrupted() {
+    run_seeds(selected_seeds(0..1), |seed| {
+        let (mut history, mut bodies) = start_with_messages(Mode::Unreplicated, seed);
+        let history = &mut history;
+        let master = history.master(0);
+
+        // The last message of this loop is the first record of a new file.
+        let first_file = history.cluster.last_file(master);
+        while history.cluster.last_file(master) == first_file {
+            bodies.extend(send(history, &"x".repeat(LARGE_BODY_BYTES), 1));
+        }
+        bodies.pop();
+        bodies.extend(send(history, "later", 3));
+
+        let position = history.cluster.last_file(master) + LARGE_BODY_BYTES as u64;
+        for fault in [
+            Fault::Stop(master),
+            Fault::AwaitExits,
+            Fault::CorruptLog(master, Corruption::FlipBit(position)),
+            Fault::BackUp(master),
+            Fault::RestoreBackup(master),
+            Fault::Recover(master),
+        ] {
+            history.apply(&fault);
+        }
+        await_master(history);
+
+        let restored = read(history, &mut 0);
+        assert_eq!(restored.len(), bodies.len());
+        assert_eq!(restored, bodies);
     });
 }

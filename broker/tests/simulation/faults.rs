@@ -27,6 +27,15 @@ pub(crate) enum Fault {
     RestoreBackup(ServerId),
     /// Changes bytes of the broker's log on its disk.
     CorruptLog(ServerId, Corruption),
+    /// Zeroes entries in the middle of a consume queue of a stopped broker. The number selects the
+    /// queue and the entries.
+    CorruptQueue(ServerId, u64),
+    /// Lets retention delete the broker's log files that begin before this position.
+    ExpireLog(ServerId, u64),
+    /// Moves the log of a stopped broker to another disk, without changing its configuration.
+    MoveLogAway(ServerId),
+    /// Kills the broker, and gives it back the log that `MoveLogAway` has moved.
+    MoveLogBack(ServerId),
     /// Kills both servers, and gives each the other's address.
     SwapAddresses(ServerId, ServerId),
     /// Fills the server's disk to this percentage.
@@ -75,6 +84,7 @@ impl Episode {
                     | Recover(_)
                     | RepairLinks
                     | CorruptLog(..)
+                    | ExpireLog(..)
             )
         })
     }
@@ -93,15 +103,17 @@ impl Episode {
             | RestoreSnapshot(id)
             | RestoreBackup(id)
             | CorruptLog(id, _)
+            | CorruptQueue(id, _)
+            | MoveLogAway(id)
+            | MoveLogBack(id)
             | FillDisk(id, _)
             | SkewClock(id, _)
             | SlowDisk(id, _) => vec![id],
             SwapAddresses(first, second) => vec![first, second],
             Links(ref from, ..) => from.clone(),
             Promote(_) | Recover(_) | RepairLinks | WaitMs(_) | IdleMs(_) | AwaitExits
-            | TakeSnapshot(_) | BackUp(_) | AwaitRoleChange | AwaitInSync(_) | FillLogLike(..) => {
-                Vec::new()
-            }
+            | TakeSnapshot(_) | BackUp(_) | AwaitRoleChange | AwaitInSync(_) | FillLogLike(..)
+            | ExpireLog(..) => Vec::new(),
         });
         victims.collect()
     }
@@ -259,6 +271,10 @@ impl Episode {
         let is_power_cut = |fault: &&Fault| matches!(fault, PowerCut(_));
         let mut later = self.faults().skip_while(is_power_cut).skip(1);
         later.any(|f| matches!(f, EmptyVolume(id) | ReplaceMachine(id) | PowerCut(id) if id.group().is_some()))
+    }
+
+    pub(crate) fn restores_backup(&self) -> bool {
+        self.faults().any(|f| matches!(f, Fault::RestoreBackup(_)))
     }
 
     pub(crate) fn restores_older_backup(&self) -> bool {

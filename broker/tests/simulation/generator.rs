@@ -432,6 +432,44 @@ impl EpisodeGenerator<'_> {
         .concat()
     }
 
+    /// Returns an episode that restarts all members, so that they read the existing messages from
+    /// their files. Meanwhile a queue may be corrupted, and the members may be started once without
+    /// their logs.
+    pub(crate) fn restart_of_group(&mut self) -> Episode {
+        let members = self.members();
+        let for_each =
+            |fault: fn(ServerId) -> Fault| Vec::from_iter(members.iter().copied().map(fault));
+        let stop = [for_each(Fault::Stop), vec![Fault::AwaitExits]].concat();
+
+        let mut faults = stop.clone();
+        if self.rng.bool() {
+            faults.push(Fault::CorruptQueue(self.broker(), self.rng.u64(..)));
+        }
+        if self.rng.u8(..4) == 0 {
+            faults.extend(for_each(Fault::MoveLogAway));
+            faults.extend(for_each(Fault::Recover));
+            faults.push(Fault::IdleMs(self.rng.u64(500..3_000)));
+            faults.extend(stop);
+            faults.extend(for_each(Fault::MoveLogBack));
+        }
+        faults.extend(self.recover(members));
+        Episode(faults)
+    }
+
+    /// Like [`Self::any`], but more often returns an episode in which a log is copied or recovered,
+    /// or in which the master changes.
+    pub(crate) fn any_that_reads_logs(&mut self) -> Episode {
+        match self.rng.u8(..8) {
+            0 => Episode(self.restore()),
+            1 if self.topology.replicas == 1 => Episode(self.restore()),
+            1 | 2 if self.topology.replicas > 1 => {
+                Episode(vec![Fault::EmptyVolume(self.broker()), self.wait()])
+            }
+            3 => self.change_of_master(),
+            _ => self.any(),
+        }
+    }
+
     /// Returns an episode that causes a change of master, for a group that elects its master.
     pub(crate) fn change_of_master(&mut self) -> Episode {
         let node = [self.master, self.name_server()];

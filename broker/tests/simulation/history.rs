@@ -859,6 +859,10 @@ impl History {
                 }
             }
             Fault::CorruptLog(id, corruption) => cluster.server(id).volume.corrupt_log(corruption),
+            Fault::CorruptQueue(id, seed) => cluster.corrupt_queue(id, seed),
+            Fault::ExpireLog(id, end) => cluster.server(id).volume.age_log_before(end),
+            Fault::MoveLogAway(id) => cluster.move_log_away(id),
+            Fault::MoveLogBack(id) => cluster.move_log_back(id),
             Fault::BackUp(id) => cluster.back_up(id),
             Fault::RestoreBackup(id) => cluster.restore_backup(id),
             Fault::Promote(id) => self.workload.start(cluster, id, Operation::Promote),

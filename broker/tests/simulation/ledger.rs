@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use admin::MessageExt;
+
 use crate::cluster::TICK_MS;
 use crate::topology::ServerId;
 
@@ -74,6 +76,8 @@ pub(crate) struct GroupLedger {
     pub(crate) delivered: BTreeMap<(Queue, usize), MessageId>,
     /// The messages that all members had in each queue at the last audit.
     pub(crate) audited: BTreeMap<Queue, Vec<MessageId>>,
+    /// Each message as an audit first read it, by its id, its position and its store time.
+    first_reads: BTreeMap<(MessageId, i64, i64), MessageExt>,
     /// The consumer offset that all members of the broker group had at the last audit. This offset
     /// never decreases.
     pub(crate) audited_offset: Option<i64>,
@@ -252,6 +256,14 @@ impl Ledger {
             before.is_none_or(|before| before == id) || self.expectations.may_lose_unacknowledged,
             "consumers have seen two messages at one offset: {before:?}, {id} at {queue:?} {offset}"
         );
+    }
+
+    /// Checks that every read of a message returns the same header, body and properties.
+    pub(crate) fn check_unchanged(&mut self, group: u8, id: MessageId, message: &MessageExt) {
+        let key = (id, message.physical_offset, message.store_timestamp);
+        let first_read = self.group(group).first_reads.entry(key);
+        let original = first_read.or_insert_with(|| message.clone());
+        assert!(original == message, "a message has changed: {id}");
     }
 
     pub(crate) fn check_redelivery(&mut self, group: u8, id: MessageId, asked_at_ms: u64) {

@@ -13,6 +13,7 @@ mod applications;
 mod audit;
 mod client;
 mod cluster;
+mod corrupted_histories;
 mod corruption;
 mod demanding;
 mod disk_faults;

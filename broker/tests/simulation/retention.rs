@@ -31,9 +31,19 @@ const BODY: [u8; 3_400] = [b'0'; 3_400];
 /// delete a file.
 const STALL_LIMIT_MS: u64 = 45_000;
 
-/// Adds a key to the compacted topic, and fills the current log file. Then runs an audit, and makes
-/// the full log files expire on most members.
+/// Fills the current log file, and makes the full log files expire on most members.
 pub(crate) fn expire_files(history: &mut History, group: u8, rng: &mut Rng) {
+    let end = fill_log_file(history, group);
+    for id in history.cluster.topology.members(group) {
+        if rng.u8(..4) > 0 {
+            history.cluster.server(id).volume.age_log_before(end);
+        }
+    }
+}
+
+/// Adds a key to the compacted topic, fills the current log file, and runs an audit. Returns the
+/// end of the full log files, which may expire from now on.
+pub(crate) fn fill_log_file(history: &mut History, group: u8) -> u64 {
     let clients = history.workload.clients.clone();
     let master = history.master(group);
     let address = history.cluster.address(master);
@@ -52,11 +62,7 @@ pub(crate) fn expire_files(history: &mut History, group: u8, rng: &mut Rng) {
 
     let end = history.cluster.last_file(master);
     history.settle();
-    for id in history.cluster.topology.members(group) {
-        if rng.u8(..4) > 0 {
-            history.cluster.server(id).volume.age_log_before(end);
-        }
-    }
+    end
 }
 
 async fn add_key(clients: &Clients, group: u8, address: &str) {

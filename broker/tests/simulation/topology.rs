@@ -121,6 +121,8 @@ pub(crate) struct Topology {
     /// Whether the simulation removes a member's spare files when it fills the member's disk. Spare
     /// files reserve disk space for the member's state files.
     pub(crate) lacks_spare_files: bool,
+    /// Whether brokers start with `maxRepairWaitSeconds=0`.
+    pub(crate) gives_up_repairs: bool,
 }
 
 impl Topology {
@@ -145,6 +147,7 @@ impl Topology {
             limits_seed: None,
             expires_files: false,
             lacks_spare_files: false,
+            gives_up_repairs: false,
         }
     }
 
@@ -181,6 +184,7 @@ impl Topology {
             limits_seed: None,
             expires_files: seed % 5 == 4,
             lacks_spare_files: seed % 7 < 4,
+            gives_up_repairs: false,
         }
     }
 
@@ -280,6 +284,9 @@ impl Topology {
                maxHashSlotNum=100 maxIndexNum=10000 tailRingBytes=1048576";
         if let Some(timeout) = self.sync_flush_timeout_ms {
             properties += &format!(" flushDiskType=SYNC_FLUSH syncFlushTimeout={timeout}");
+        }
+        if self.gives_up_repairs {
+            properties += " maxRepairWaitSeconds=0";
         }
         if self.expires_files {
             let hours = Vec::from_iter((0..24).map(|hour| format!("{hour:02}"))).join(";");

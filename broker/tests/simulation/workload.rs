@@ -134,6 +134,15 @@ impl Workload {
         };
         let name = format!("name-{}", self.operations);
         let task = run(Arc::clone(&self.clients), target, operation, name);
+        self.spawn(cluster, task);
+    }
+
+    /// Runs a client task like an operation, so that it finishes before the next audit.
+    pub(crate) fn spawn(
+        &mut self,
+        cluster: &Cluster,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) {
         self.running.push(cluster.clients.spawn(task));
     }
 }

@@ -46,6 +46,14 @@ pub(super) fn send_tagged(history: &mut History, count: usize) {
     });
 }
 
+/// Pulls the queue from a broker as far as that is possible.
+pub(super) fn try_pull(history: &mut History, broker: ServerId) {
+    let clients = Arc::clone(&history.workload.clients);
+    let address = history.cluster.address(broker);
+    let pulling = async move { drop(pull_all(&clients, &address, "*").await) };
+    history.cluster.block_on(pulling);
+}
+
 pub(super) fn rewind_grpc_group(history: &mut History) {
     let clients = Arc::clone(&history.workload.clients);
     let address = master_address(history);

@@ -13,6 +13,8 @@ use harness::{Corruption, Volume};
 use crate::ledger::TOPIC;
 
 const SECTOR_BYTES: usize = Corruption::SECTOR_BYTES as usize;
+/// Linux reads a file in pages, so one bad sector makes its whole page unreadable.
+const PAGE_BYTES: usize = 4096;
 const OLD_LOG: &str = "log/old";
 const LAST_LOG: &str = "log/last";
 /// A broker with a plain log writes these files for Apache's broker, but only at times.
@@ -186,7 +188,8 @@ impl VictimFile {
             }
             FileFault::FailRead => {
                 volume.make_sector_unreadable(&path, position? as u64);
-                return sector;
+                let page_start = position? - position? % PAGE_BYTES;
+                return Some(page_start..len.min(page_start + PAGE_BYTES));
             }
             FileFault::Truncate => {
                 content.truncate(position?);
@@ -209,6 +212,12 @@ impl VictimFile {
         file.write_all_at(&content, 0).unwrap();
         file.set_len(content.len() as u64).unwrap();
         Some(damage)
+    }
+
+    /// Whether the used ones of these bytes are the same as before the fault.
+    pub(super) fn is_unchanged(&self, volume: &Volume, mut bytes: Range<usize>) -> bool {
+        let content = fs::read(volume.root.join(&self.path)).unwrap();
+        bytes.all(|position| [0, content[position]].contains(&self.content[position]))
     }
 
     /// Returns the log positions of these bytes, if the file belongs to a broker's log.

@@ -213,11 +213,25 @@ fn run(number: u64) {
     tracing::info!("{case:?} hits {} at {damage:?}", file.path.display());
 
     // A single master has no other copy of its log.
-    let lost_range = file.log_range(damage).filter(|_| topology.replicas == 1);
+    let lost_range = if topology.replicas == 1 {
+        file.log_range(damage.clone())
+    } else {
+        None
+    };
     if let Some(range) = &lost_range {
         backlog.tolerate_loss(range);
     }
     history.cluster.ledger.lock().expectations.may_fork = true;
+
+    // A read error may be temporary, so only an administrator gives the records up.
+    if lost_range.is_some() && case.fault == FileFault::FailRead {
+        history.apply(&Fault::Recover(victim));
+        history.idle(DURABLE_MS);
+        consumers::try_pull(history, victim);
+        history.idle(DURABLE_MS);
+        assert!(file.is_unchanged(&history.cluster.servers[&victim].volume, damage));
+        end_wait_for_repairs(history, victim, case.moment);
+    }
     if case.moment == Moment::Running {
         backlog.check_pulls(history, victim, "before the restart");
         check_sends(history, "before the restart");
@@ -263,6 +277,22 @@ fn assign_roles(history: &History, role: Role, number: u64) -> (ServerId, Server
         }
     };
     (victim, master)
+}
+
+/// Sets `maxRepairWaitSeconds` to 0 for the next start of a broker. Also sets it on a broker that
+/// kept running after its fault, and stops any other.
+fn end_wait_for_repairs(history: &mut History, broker: ServerId, moment: Moment) {
+    history.cluster.topology.gives_up_repairs = true;
+    if moment == Moment::Stopped {
+        return stop(history, broker);
+    }
+
+    let admin = history.workload.clients.admin.clone();
+    let address = history.cluster.address(broker);
+    let request = harness::request(protocol::request_code::UPDATE_BROKER_CONFIG, &[])
+        .with_body("maxRepairWaitSeconds=0");
+    let updating = async move { admin.call(&address, request).await };
+    history.cluster.block_on(updating).unwrap();
 }
 
 fn other_member(member: ServerId) -> ServerId {
