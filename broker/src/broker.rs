@@ -57,7 +57,10 @@ use crate::processor::{self, RequestDispatcher};
 use crate::replication::dledger;
 use crate::replication::dledger::service::{DLedgerHandle, DLedgerStartupState, RaftMemberOpener};
 use crate::replication::ha::{self, HaService, metadata_sync};
-use crate::replication::repair::{LogRepair, RepairSignal, repair_before_recovery, scrub};
+use crate::replication::repair::{
+    LogRepair, RepairSignal, repair_before_recovery, repair_unreadable_block, repair_until_opened,
+    scrub,
+};
 use crate::retention::compaction::CompactionService;
 use crate::transaction::transaction_check;
 use crate::{forward, pull};
@@ -202,6 +205,40 @@ async fn open_store(
     }
 }
 
+/// Opens the store, after repairing the parts of its log that recovery needs.
+async fn repair_and_open_store(
+    settings: &BrokerSettings,
+    tls: &Arc<TlsContext>,
+    listeners: &ClientPortListeners,
+    config: &store::StoreConfig,
+    clock: &Arc<dyn Clock>,
+    disk: &Arc<dyn Disk>,
+) -> Result<Arc<MessageStore>, store::StoreError> {
+    let listener = listeners.main_listener();
+    let port = listeners.main_address.port();
+    let mut repair_count =
+        repair_before_recovery(settings, tls, listener, port, config, disk).await;
+
+    loop {
+        let error = match open_store(config.clone(), Arc::clone(clock), Arc::clone(disk)).await {
+            Ok(store) => {
+                store.count_earlier_repairs(repair_count);
+                return Ok(store);
+            }
+            Err(error) => error,
+        };
+
+        let store::StoreError::UnreadableLog { failed_read, .. } = &error else {
+            return Err(error);
+        };
+        let range = failed_read.clone();
+        match repair_unreadable_block(settings, tls, listener, port, config, disk, range).await {
+            Some(count) => repair_count += count,
+            None => return Err(error),
+        }
+    }
+}
+
 /// Saves the topics and groups with which the broker starts.
 async fn persist_metadata(state: &BrokerState) {
     state.metadata.topics.persist();
@@ -288,11 +325,9 @@ impl Broker {
         let dledger_startup = prepare_dledger(&settings, &mut store_config)?;
 
         // Open the store, and build the broker around it.
-        let port = listen_address.port();
-        let repair_count =
-            repair_before_recovery(&settings, &tls, port, &store_config, &disk).await;
-        let store = open_store(store_config, Arc::clone(&clock), disk).await?;
-        store.count_earlier_repairs(repair_count);
+        let store =
+            repair_and_open_store(&settings, &tls, &listeners, &store_config, &clock, &disk)
+                .await?;
 
         // From now on, reads of corrupted records wait for a repair. A broker that starts as master
         // reads its state records before the repair runs, and would wait forever, so its reads are
@@ -319,15 +354,15 @@ impl Broker {
         warn_of_lost_topics(state);
         persist_metadata(state).await;
 
-        let repair = LogRepair::new(state, repair_signal.clone());
-
         // Start the services, and accept clients only after that.
         broker
             .start_threads(registrar_inputs, ha_listener)
             .map_err(BrokerStartError::Thread)?;
         broker.spawn(role_change::follow(Arc::clone(state), broker.stop.clone()));
         if let Some(startup) = dledger_startup {
-            broker.start_dledger(startup, &repair).await?;
+            broker
+                .start_dledger(startup, listeners.main_listener())
+                .await?;
         }
 
         // Each mode has now recorded a possible loss of messages in its own files.
@@ -337,7 +372,7 @@ impl Broker {
         }
 
         repair_signal.hold_reads(&state.store);
-        broker.start_repair(repair);
+        broker.start_repair(LogRepair::new(state, repair_signal));
         broker.add_missing_users(users_to_migrate);
         broker.spawn(crate::placement::run(
             Arc::clone(state),
@@ -415,24 +450,17 @@ impl Broker {
     async fn start_dledger(
         &self,
         startup: DLedgerStartupState,
-        repair: &LogRepair,
+        main_listener: &TcpListener,
     ) -> Result<(), BrokerStartError> {
         let Some(config) = self.state.node.settings.dledger.clone() else {
             return Ok(());
         };
 
-        // The member reads the headers of its uncommitted entries, which may be corrupted.
         let opener = RaftMemberOpener::new(&self.state, startup, config);
-        let handle = loop {
-            let error = match opener.open() {
-                Ok(member) => break DLedgerHandle::start(opener, member),
-                Err(error) => error,
-            };
-            if !repair.repair_before_joining().await {
-                break Err(error);
-            }
-        };
-        let handle = handle.map_err(BrokerStartError::Group)?;
+        let member = repair_until_opened(&self.state, main_listener, || opener.open()).await;
+        let handle = member
+            .and_then(|member| DLedgerHandle::start(opener, member))
+            .map_err(BrokerStartError::Group)?;
         let _ = self.context.dledger.set(handle);
 
         let context = Arc::clone(&self.context);
@@ -992,7 +1020,7 @@ fn watermark_moved(state: &Arc<BrokerState>, marks: &CommitLogWatermarks) {
 /// Selects how [`build`] reacts if a state record is missing or damaged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OnDamagedStateLog {
-    /// Continue with the JSON files, which may lack the latest changes.
+    /// Continue with the intact records and the JSON files, which may lack the latest changes.
     UseFiles,
     Fail,
 }
@@ -1126,7 +1154,10 @@ fn set_aside_corrupted_files(
         ("delayOffset.json", true),
     ] {
         let is_in_log = || Ok(is_logged && does_log_take_precedence()?);
-        config_file::set_aside_if_corrupted(&**store.disk(), &config_dir.join(name), is_in_log)?;
+        let path = config_dir.join(name);
+        if config_file::set_aside_if_corrupted(&**store.disk(), &path, is_in_log)? {
+            store.report_repaired_file(&path);
+        }
     }
     Ok(())
 }
@@ -1292,14 +1323,18 @@ fn load_state_log(
 fn forward_delay_progress(state: &BrokerState) {
     let schedule = Arc::downgrade(&state.schedule);
     let timers = Arc::downgrade(&state.timers);
-    state.state_log.on_progress(Box::new(move |progress| {
-        if let Some(schedule) = schedule.upgrade() {
-            schedule.apply_logged(&progress.offset_by_level);
-        }
-        if let (Some(timers), Some(progress)) = (timers.upgrade(), progress.timers) {
-            timers.apply_peer_progress(PeerBrokerTimerProgress::logged(progress));
-        }
-    }));
+    let file_progress = state.schedule.delivery_progress();
+    state.state_log.on_progress(
+        file_progress,
+        Box::new(move |progress| {
+            if let Some(schedule) = schedule.upgrade() {
+                schedule.apply_logged(&progress.offset_by_level);
+            }
+            if let (Some(timers), Some(progress)) = (timers.upgrade(), progress.timers) {
+                timers.apply_peer_progress(PeerBrokerTimerProgress::logged(progress));
+            }
+        }),
+    );
 }
 
 /// Whether the JSON files with the topics and the consumer groups take precedence over the state
@@ -1324,10 +1359,16 @@ fn apply_state_records(
     match state.state_log.catch_up() {
         // The state log tries again until the record is repaired or given up. The broker does not
         // become master before that.
-        Err(StateLogRecordError::Unreadable) if state.store.repair_wait_count() > 0 => Ok(()),
+        Err(StateLogRecordError::Unreadable) if state.store.has_awaited_repair_since(0) => Ok(()),
         Err(error @ StateLogRecordError::Damaged) if on_damage == OnDamagedStateLog::UseFiles => {
             tracing::error!(%error, "topics, groups and offsets are read from their files");
             Ok(())
+        }
+        Ok(())
+            if on_damage == OnDamagedStateLog::Fail
+                && state.state_log.has_skipped_lost_records() =>
+        {
+            Err(StateLogRecordError::Damaged)
         }
         result => result,
     }
@@ -1399,6 +1440,11 @@ impl ClientPortListeners {
             main_address,
             grpc,
         })
+    }
+
+    /// The listener of `listenPort`, which is bound first.
+    fn main_listener(&self) -> &TcpListener {
+        &self.remoting[0].listener
     }
 }
 

@@ -66,7 +66,8 @@ pub enum ConfigFileError {
 }
 
 /// Renames `path` if it is corrupted. If the `.bak` would be read instead and is corrupted too,
-/// renames it as well. `is_in_log` says whether the state log can replace the file.
+/// renames it as well. `is_in_log` says whether the state log can replace the file. Returns
+/// whether a file was renamed.
 ///
 /// # Errors
 ///
@@ -75,7 +76,7 @@ pub fn set_aside_if_corrupted(
     disk: &dyn Disk,
     path: &Path,
     is_in_log: impl FnOnce() -> Result<bool, ConfigFileError>,
-) -> Result<(), ConfigFileError> {
+) -> Result<bool, ConfigFileError> {
     let mut corrupted_files = Vec::new();
     let mut has_usable_version = false;
     for version in [path.to_owned(), backup_path(path)] {
@@ -88,8 +89,11 @@ pub fn set_aside_if_corrupted(
             None => {}
         }
     }
+    if corrupted_files.is_empty() {
+        return Ok(false);
+    }
 
-    let is_replaceable = corrupted_files.is_empty() || has_usable_version || is_in_log()?;
+    let is_replaceable = has_usable_version || is_in_log()?;
     for (path, reason) in corrupted_files {
         if !is_replaceable {
             return Err(ConfigFileError::Corrupted { path, reason });
@@ -105,7 +109,7 @@ pub fn set_aside_if_corrupted(
             kept_path.display()
         );
     }
-    Ok(())
+    Ok(true)
 }
 
 /// Reads, verifies and parses `path`. If the file is missing or empty, its `.bak` is read instead.
@@ -525,7 +529,10 @@ mod tests {
             |is_in_log| set_aside_if_corrupted(&store::RealDisk, &path, || Ok(is_in_log));
         for version in [path.clone(), backup_path(&path)] {
             fs::write(version, "{").unwrap();
-            for result in [set_aside(false), read::<TestTable>(&path).map(drop)] {
+            for result in [
+                set_aside(false).map(drop),
+                read::<TestTable>(&path).map(drop),
+            ] {
                 assert!(matches!(result, Err(ConfigFileError::Corrupted { .. })));
             }
         }

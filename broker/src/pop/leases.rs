@@ -417,7 +417,8 @@ pub(crate) fn position_if_held(
 
     // The message may have been popped from the group's retry topic instead of `topic` itself.
     let stored_topic = queue.topic_kind.topic(&request.group, &topic);
-    let bytes = record_at(broker, &stored_topic, queue.id, offset)?;
+    let read = || record_at(broker, &stored_topic, queue.id, offset);
+    let bytes = broker.store.read_after_repair(read)?;
     Ok(bytes.and_then(|bytes| Some(MessageRecordView::parse(&bytes).ok()?.physical_offset)))
 }
 

@@ -4,27 +4,31 @@
 //! Any member can ask any other, whatever their roles are. The request returns raw bytes, and the
 //! store of the member that asks verifies them.
 
-mod before_recovery;
+mod startup;
+mod startup_server;
 
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::sync::{Arc, Once};
+use std::sync::Arc;
 use std::time::Duration;
 
 use broker_core::BrokerState;
 use broker_core::node::role::ReplicaRole;
-use broker_core::node::settings::BrokerSettings;
 use config::broker::{BrokerConfig, BrokerRole};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use protocol::{RemotingCommand, response_code};
 use remoting::RemotingClient;
 use runtime::task::spawn_blocking;
-use store::{CorruptedRange, LogCopy, MessageStore, RepairOutcome, RepairPlan, StoreError};
+use store::{
+    CorruptedRange, LogCopy, MessageStore, RepairOutcome, RepairPlan, StoppedLog, StoreError,
+};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until};
 
-pub(crate) use self::before_recovery::repair_before_recovery;
+pub(crate) use self::startup::{
+    repair_before_recovery, repair_unreadable_block, repair_until_opened,
+};
 use super::dledger::service::DLedgerHandle;
 use super::ha::registered_members;
 
@@ -32,13 +36,11 @@ use super::ha::registered_members;
 pub(crate) const HA_READ_LOG: i32 = 21_006;
 /// The maximum number of bytes in one response to [`HA_READ_LOG`].
 const MAX_READ_BYTES: u64 = 1 << 20;
-/// The response field with the member's confirm offset.
+/// The response field with the member's confirm offset. A member that is still starting omits it.
 const CONFIRM_OFFSET: &str = "confirmOffset";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause before the members are asked again about a range that is still corrupted.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// What a dledger member logs while it waits for a repair before it can start.
-const CANNOT_START: &str = "this member cannot start until another member provides an intact copy of a corrupted part of its log: start the other members, empty this member's store directory, or restart it with maxRepairWaitSeconds=0 to give that part up";
 
 /// How long the scrubber waits after the broker has started, so that it does not compete for the
 /// disk with reconnecting consumers.
@@ -48,41 +50,86 @@ const SCRUB_STEP_BYTES: u64 = 1 << 20;
 /// The longest pause between two steps of the scrubber, so that a small log is verified soon.
 const MAX_SCRUB_PAUSE: Duration = Duration::from_secs(1);
 
-/// Serves [`HA_READ_LOG`]. The response has the log bytes in `from..to`, but may end early, for
-/// example at the end of a file or of the log. It is empty if the log does not contain `from`. May
-/// block.
-pub(crate) fn read_log(broker: &Arc<BrokerState>, request: &RemotingCommand) -> RemotingCommand {
-    let refuse = |remark: String| RemotingCommand::error(response_code::SYSTEM_ERROR, remark);
-    let position = |name| request.ext(name)?.parse::<u64>().ok();
-    let (Some(from), Some(to)) = (position("from"), position("to")) else {
-        return refuse("the fields from and to must be positions in the log".to_owned());
-    };
+/// A log that is repaired from other members, and from which they repair their logs. Both methods
+/// may block.
+trait RepairableLog: Send + Sync + 'static {
+    /// Returns up to `max_bytes` unverified bytes, or none if the log does not contain `position`.
+    fn read_raw(&self, position: u64, max_bytes: usize) -> Result<Vec<u8>, StoreError>;
 
-    // A broker of another group may have taken over the address of a member.
-    let group = group_name(&broker.node.settings.raw_config);
-    if request.ext("group") != Some(&group) {
-        return refuse(format!("this broker belongs to {group}"));
+    /// Repairs the range of `plan` from `copy`, like [`MessageStore::repair`].
+    fn repair_from(&self, plan: &RepairPlan, copy: &LogCopy) -> Result<RepairOutcome, StoreError>;
+}
+
+impl RepairableLog for MessageStore {
+    fn read_raw(&self, position: u64, max_bytes: usize) -> Result<Vec<u8>, StoreError> {
+        let has_position = (self.min_phy_offset()..self.written_offset()).contains(&position)
+            && !self.is_file_missing(position);
+
+        let mut bytes = Vec::new();
+        if has_position {
+            self.read_range(position, max_bytes, &mut bytes)?;
+        }
+        Ok(bytes)
     }
 
+    fn repair_from(&self, plan: &RepairPlan, copy: &LogCopy) -> Result<RepairOutcome, StoreError> {
+        self.repair(plan, copy)
+    }
+}
+
+impl RepairableLog for StoppedLog {
+    fn read_raw(&self, position: u64, max_bytes: usize) -> Result<Vec<u8>, StoreError> {
+        self.read_range(position, max_bytes)
+    }
+
+    fn repair_from(&self, plan: &RepairPlan, copy: &LogCopy) -> Result<RepairOutcome, StoreError> {
+        self.repair(plan, copy)
+    }
+}
+
+/// Serves [`HA_READ_LOG`] on a running broker. May block.
+pub(crate) fn read_log(broker: &Arc<BrokerState>, request: &RemotingCommand) -> RemotingCommand {
     let store = &broker.store;
     let confirm_offset = store.confirm_offset();
     let truncation_count = store.truncation_count();
-    let has_position = (store.min_phy_offset()..store.written_offset()).contains(&from)
-        && !store.is_file_missing(from);
-    let max_bytes = to.saturating_sub(from).min(MAX_READ_BYTES) as usize;
 
-    let mut bytes = Vec::new();
-    if has_position && let Err(error) = store.read_range(from, max_bytes, &mut bytes) {
-        return refuse(store::error_chain(&error));
-    }
+    let group = group_name(&broker.node.settings.raw_config);
+    let response = read_requested_range(&**store, &group, request);
 
     // After a truncation during the read, the bytes may not match `confirm_offset`.
     if store.truncation_count() != truncation_count {
-        return refuse("the log has just been truncated".to_owned());
+        return refuse("the log has just been truncated");
     }
-    RemotingCommand::response(response_code::SUCCESS)
-        .with_ext(CONFIRM_OFFSET, confirm_offset.to_string())
-        .with_body(bytes)
+    response.with_ext(CONFIRM_OFFSET, confirm_offset.to_string())
+}
+
+/// Responds to [`HA_READ_LOG`] from the `log` of a member of `group`. The response has the log bytes
+/// in `from..to`, but may end early, for example at the end of a file or of the log. It is empty if
+/// the log does not contain `from`. May block.
+fn read_requested_range(
+    log: &dyn RepairableLog,
+    group: &str,
+    request: &RemotingCommand,
+) -> RemotingCommand {
+    let position = |name| request.ext(name)?.parse::<u64>().ok();
+    let (Some(from), Some(to)) = (position("from"), position("to")) else {
+        return refuse("the fields from and to must be positions in the log");
+    };
+
+    // A broker of another group may have taken over the address of a member.
+    if request.ext("group") != Some(group) {
+        return refuse(&format!("this broker belongs to {group}"));
+    }
+
+    let max_bytes = to.saturating_sub(from).min(MAX_READ_BYTES) as usize;
+    match log.read_raw(from, max_bytes) {
+        Ok(bytes) => RemotingCommand::response(response_code::SUCCESS).with_body(bytes),
+        Err(error) => refuse(&store::error_chain(&error)),
+    }
+}
+
+fn refuse(remark: &str) -> RemotingCommand {
+    RemotingCommand::error(response_code::SYSTEM_ERROR, remark)
 }
 
 fn group_name(config: &BrokerConfig) -> String {
@@ -94,18 +141,6 @@ fn group_name(config: &BrokerConfig) -> String {
 fn has_waited_enough(config: &BrokerConfig, age: Duration) -> bool {
     u64::try_from(config.max_repair_wait_seconds)
         .is_ok_and(|seconds| age >= Duration::from_secs(seconds))
-}
-
-/// Guesses the main addresses of the members in `dLegerPeers`, which usually have the same main
-/// `port` as this broker. The name servers list no member while the group has no leader.
-fn guess_peer_addresses(settings: &BrokerSettings, port: u16) -> Vec<String> {
-    let Some(group) = &settings.dledger else {
-        return Vec::new();
-    };
-
-    let peers = group.peers.iter().filter(|(id, _)| **id != group.self_id);
-    let hosts = peers.filter_map(|(_, address)| Some(address.rsplit_once(':')?.0));
-    hosts.map(|host| format!("{host}:{port}")).collect()
 }
 
 /// Wakes the [`LogRepair`] when the store has found corruption.
@@ -128,26 +163,44 @@ struct LogCopyClient {
     group: String,
 }
 
+/// A member's response to the requests for the bytes of a [`RepairPlan`].
+struct FetchedCopy {
+    copy: LogCopy,
+    /// Whether the member is waiting for the repair of its own log, and so has not started yet.
+    is_member_starting: bool,
+}
+
 impl LogCopyClient {
+    fn new(client: RemotingClient, config: &BrokerConfig) -> Self {
+        Self {
+            client,
+            group: group_name(config),
+        }
+    }
+
     /// Fetches the bytes of `plan` from a member. Returns `None` if the member does not provide
     /// them, for example because it is down or is one of Apache's brokers.
-    async fn fetch_copy(&self, address: &str, plan: &RepairPlan) -> Option<LogCopy> {
+    async fn fetch_copy(&self, address: &str, plan: &RepairPlan) -> Option<FetchedCopy> {
         let (wanted, confirm_offset) = self.fetch(address, plan.wanted.clone()).await?;
         let (anchor, _) = self.fetch(address, plan.anchor.clone()).await?;
         let (preceding, _) = self.fetch(address, plan.preceding.clone()).await?;
-        Some(LogCopy {
-            wanted,
-            anchor,
-            preceding,
-            confirm_offset,
+        Some(FetchedCopy {
+            copy: LogCopy {
+                wanted,
+                anchor,
+                preceding,
+                confirm_offset: confirm_offset.unwrap_or(0),
+            },
+            is_member_starting: confirm_offset.is_none(),
         })
     }
 
     /// Reads `range` from the log of the member at `address`. Returns the bytes, which may end
-    /// early, and the lowest confirm offset that the member has reported during the read.
-    async fn fetch(&self, address: &str, range: Range<u64>) -> Option<(Vec<u8>, u64)> {
+    /// early, and the lowest confirm offset that the member has reported during the read. That
+    /// offset is `None` if a response had none.
+    async fn fetch(&self, address: &str, range: Range<u64>) -> Option<(Vec<u8>, Option<u64>)> {
         let mut bytes = Vec::new();
-        let mut lowest_confirm_offset = u64::MAX;
+        let mut lowest_confirm_offset = Some(u64::MAX);
         let mut position = range.start;
 
         while position < range.end {
@@ -162,7 +215,8 @@ impl LogCopyClient {
                 .ok()
                 .filter(RemotingCommand::is_success)?;
 
-            let confirm_offset: u64 = response.ext(CONFIRM_OFFSET)?.parse().ok()?;
+            let field = response.ext(CONFIRM_OFFSET);
+            let confirm_offset = field.map(str::parse::<u64>).transpose().ok()?;
             lowest_confirm_offset = lowest_confirm_offset.min(confirm_offset);
             if response.body.is_empty() {
                 break;
@@ -179,7 +233,6 @@ pub(crate) struct LogRepair {
     broker: Arc<BrokerState>,
     client: LogCopyClient,
     signal: RepairSignal,
-    has_logged_wait: Once,
 }
 
 /// The other members of the group.
@@ -195,12 +248,11 @@ impl LogRepair {
     pub(crate) fn new(broker: &Arc<BrokerState>, signal: RepairSignal) -> Self {
         Self {
             broker: Arc::clone(broker),
-            client: LogCopyClient {
-                client: broker.other_masters_client.clone(),
-                group: group_name(&broker.node.settings.raw_config),
-            },
+            client: LogCopyClient::new(
+                broker.other_masters_client.clone(),
+                &broker.node.settings.raw_config,
+            ),
             signal,
-            has_logged_wait: Once::new(),
         }
     }
 
@@ -222,26 +274,6 @@ impl LogRepair {
             let members = self.other_members(dledger).await;
             self.resolve_all(&ranges, &members).await;
         }
-    }
-
-    /// Tries once to repair the ranges that have kept a dledger member from starting. Returns false
-    /// if there are none. The member has no Raft connections yet, so it finds the other members
-    /// through the name servers and `dLegerPeers`.
-    pub(crate) async fn repair_before_joining(&self) -> bool {
-        let node = &self.broker.node;
-        let peer_addresses = guess_peer_addresses(&node.settings, node.listen_address().port());
-        let ranges = self.broker.store.corruption_report().awaiting_repair;
-        if ranges.is_empty() || peer_addresses.is_empty() {
-            return false;
-        }
-
-        self.has_logged_wait
-            .call_once(|| tracing::error!("{CANNOT_START}"));
-        let mut members = self.discover_other_members().await;
-        members.is_complete = false;
-        members.addresses.extend(peer_addresses);
-        self.resolve_all(&ranges, &members).await;
-        true
     }
 
     /// Tries to resolve each of the ranges. If none could be resolved, pauses before it returns.
@@ -295,9 +327,9 @@ impl LogRepair {
         // A member may still have an intact copy if it is missing from the list, or if asking it
         // was inconclusive. So may this broker, if its disk becomes readable again.
         let mut may_have_copy = !members.is_complete || plan.is_unreadable();
-        while let Some(copy) = copies.next().await {
-            let outcome = match copy {
-                Some(copy) => self.repair(&plan, copy).await?,
+        while let Some(response) = copies.next().await {
+            let outcome = match response {
+                Some(fetched) => self.repair(&plan, fetched.copy).await?,
                 None => RepairOutcome::Undecided,
             };
             match outcome {

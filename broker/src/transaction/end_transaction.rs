@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broker_core::BrokerState;
+use broker_core::metadata::topic::TRANS_HALF_TOPIC;
 use protocol::{request_code, response_code};
+use store::{MessageStore, ReadError};
 
 use crate::append::group_commit::DurabilityRequirement;
 use crate::append::half_message::{HalfMessage, TransactionDecision};
@@ -93,13 +95,14 @@ pub(crate) fn end_from_disk(
 ) -> Result<DurabilityRequirement, RequestError> {
     broker.half_messages.wait_loaded(HALF_TABLE_LOAD_TIMEOUT);
     let position = u64::try_from(request.phy_offset).map_err(|_| not_found())?;
+    let store = &broker.store;
 
     // Check a user's permission before the body is read, because the body may be large.
     if request.principal().user().is_some() {
-        let bodyless = broker.store.bodyless_record_at(position)?;
-        check_request(request, &bodyless.ok_or_else(not_found)?)?;
+        let bodyless = read_half_message(store, request, || store.bodyless_record_at(position))?;
+        check_request(request, &bodyless)?;
     }
-    let half_message = broker.store.record_at(position)?.ok_or_else(not_found)?;
+    let half_message = read_half_message(store, request, || store.record_at(position))?;
 
     let appender = MessageAppender {
         broker,
@@ -109,6 +112,32 @@ pub(crate) fn end_from_disk(
     let requirement = end(&appender, request, &half_message, true)?.ok_or_else(not_found)?;
     broker.store.drive();
     Ok(requirement)
+}
+
+/// Reads the half message of `request` with `read`, and waits briefly if it needs a repair. If the
+/// repair takes longer, the transaction stays open, and a later check asks the producer again.
+fn read_half_message<T>(
+    store: &MessageStore,
+    request: &EndTransactionRequest,
+    read: impl Fn() -> Result<Option<T>, ReadError>,
+) -> Result<T, RequestError> {
+    let half_message = store.read_after_repair(|| {
+        if let Some(half_message) = read()? {
+            return Ok(Some(half_message));
+        }
+
+        // A corrupted header looks like a wrong position. The store searches for corruption only at
+        // a position that it can trust, so look the position up in the half queue.
+        let entries = store.query_consume_queue(TRANS_HALF_TOPIC, 0, request.queue_offset, 1)?;
+        match entries[..] {
+            [(position, ..)] if position == request.phy_offset => {
+                store.record_at_known_position(position.unsigned_abs())?;
+                read()
+            }
+            _ => Ok(None),
+        }
+    })?;
+    half_message.ok_or_else(not_found)
 }
 
 /// Checks the request against the stored half message, and appends the commit or rollback. Returns

@@ -130,7 +130,7 @@ pub(super) fn logged_state(
         }
 
         let Some(bytes) = store
-            .record_at_known_position(position)
+            .read_after_repair(|| store.record_at_known_position(position))
             .map_err(|_| unreadable())?
         else {
             return Err(unreadable());

@@ -41,8 +41,8 @@ pub(crate) struct DiskFaults {
 pub(crate) struct FaultyDisk {
     faults: Mutex<DiskFaults>,
     changed: Condvar,
-    /// The inode number of the file with the Raft state.
-    state_inode: Mutex<Option<u64>>,
+    /// The inode numbers of the two files with the Raft state.
+    state_inodes: Mutex<[Option<u64>; 2]>,
 }
 
 impl FaultyDisk {
@@ -68,15 +68,17 @@ impl FaultyDisk {
 impl Disk for FaultyDisk {
     fn open(&self, path: &Path, options: &OpenOptions) -> io::Result<File> {
         let file = RealDisk.open(path, options)?;
-        if path.ends_with("state") {
-            *self.state_inode.lock() = Some(file.metadata()?.ino());
+        let names = ["state", "state.bak"];
+        if let Some(slot) = names.iter().position(|name| path.ends_with(name)) {
+            self.state_inodes.lock()[slot] = Some(file.metadata()?.ino());
         }
         Ok(file)
     }
 
     fn write_at(&self, file: &File, buffers: &[IoSlice<'_>], position: u64) -> io::Result<usize> {
         // The Raft state is overwritten in place, which needs no free space.
-        let is_overwrite = *self.state_inode.lock() == Some(file.metadata()?.ino());
+        let inode = file.metadata()?.ino();
+        let is_overwrite = self.state_inodes.lock().contains(&Some(inode));
         self.passes(|faults| match faults.write {
             DiskFault::Fails(ENOSPC) if is_overwrite => DiskFault::Nothing,
             fault => fault,

@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use broker_raft::entry::{HardState, RaftMemberDataLossState};
 use harness::{apply, eventually, simulated_test};
 use store::DoubleBufferedFile;
 
@@ -9,6 +10,8 @@ use crate::group::DLedgerCluster;
 
 /// Position of the boot id in a member's state file.
 const BOOT_ID: usize = 8;
+/// Position of the hard state in a member's state file.
+const HARD_STATE: usize = 25;
 
 #[apply(simulated_test!)]
 async fn a_power_cut_under_async_flush_is_detected_after_a_switch_to_sync_flush() {
@@ -92,7 +95,7 @@ async fn a_member_without_its_log_starts_only_while_another_member_has_one() {
 /// A follower loses its log directory, and runs for a while on a new copy of the log. Then it gets
 /// its old, outdated directory back.
 #[apply(simulated_test!)]
-async fn a_member_whose_log_was_replaced_assumes_that_it_may_have_lost_entries() {
+async fn a_member_whose_log_was_replaced_assumes_that_it_may_have_lost_entries_and_votes() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = DLedgerCluster::start(dir.path(), 3, "SYNC_FLUSH", "").await;
     cluster.all_sure().await;
@@ -125,10 +128,41 @@ async fn a_member_whose_log_was_replaced_assumes_that_it_may_have_lost_entries()
     })
     .await;
 
+    let state = DoubleBufferedFile::read(&log_dir.join("state")).unwrap();
+    let hard_state = HardState::decode(&state.unwrap()[HARD_STATE..]).unwrap();
+    assert_eq!(hard_state.data_loss_state, RaftMemberDataLossState::Empty);
+
     for other in (0..3).filter(|at| *at != follower) {
         cluster.nodes[other].start();
     }
     cluster.all_sure().await;
     cluster.check(0..3, &acknowledged).await;
     cluster.end().await;
+}
+
+#[apply(simulated_test!)]
+async fn a_group_resumes_after_every_member_has_lost_its_state_file() {
+    for size in [1, 3] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut cluster = DLedgerCluster::start(dir.path(), size, "SYNC_FLUSH", "").await;
+        cluster.all_sure().await;
+        let load = cluster.load();
+        load.acknowledged(20).await;
+        let acknowledged = load.stop().await;
+
+        for node in &mut cluster.nodes {
+            node.kill();
+            let log_dir = node.store.join(format!("dledger-{}", node.name));
+            for name in ["state", "state.bak"] {
+                fs::remove_file(log_dir.join(name)).unwrap();
+            }
+        }
+        for node in &mut cluster.nodes {
+            node.start();
+        }
+
+        cluster.all_sure().await;
+        cluster.check(0..size, &acknowledged).await;
+        cluster.end().await;
+    }
 }

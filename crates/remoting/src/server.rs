@@ -1,5 +1,6 @@
 //! The server side: accepts and limits connections, and waits for their tasks at shutdown.
 
+use std::borrow::Borrow;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock, Weak};
@@ -37,6 +38,17 @@ pub async fn serve<S: RemotingService>(
     service: Arc<S>,
     shutdown: CancellationToken,
 ) -> io::Result<()> {
+    serve_on(listener, config, service, shutdown).await;
+    Ok(())
+}
+
+/// Like [`serve`], but also accepts a borrowed listener, which stays open for a later server.
+pub async fn serve_on<S: RemotingService>(
+    listener: impl Borrow<TcpListener>,
+    config: ServerConfig,
+    service: Arc<S>,
+    shutdown: CancellationToken,
+) {
     let config = Arc::new(config);
     let shared = Arc::new(SharedConnectionState::default());
 
@@ -58,7 +70,7 @@ pub async fn serve<S: RemotingService>(
             () = shutdown.cancelled() => break,
             Some(()) = clients.join_next() => {}
             Some(()) = reserved_for_servers.join_next() => {}
-            accepted = listener.accept() => match accepted {
+            accepted = listener.borrow().accept() => match accepted {
                 Ok((stream, peer)) => match admit(&mut clients, &mut reserved_for_servers, &config) {
                     Ok(admission) => {
                         spawn_connection(admission, stream, peer, &config, &shared, &service);
@@ -82,7 +94,6 @@ pub async fn serve<S: RemotingService>(
     for mut tasks in [clients, reserved_for_servers] {
         while tasks.join_next().await.is_some() {}
     }
-    Ok(())
 }
 
 /// Spawns the task that serves an admitted connection.

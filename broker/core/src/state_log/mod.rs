@@ -20,6 +20,7 @@ mod deletion;
 mod escaped;
 mod interrupted;
 mod light_queues;
+mod lost_records;
 mod lost_tail;
 mod metadata;
 mod reader;
@@ -74,6 +75,11 @@ pub struct StateLog {
     store_host: SocketAddr,
     /// Held while records are appended or applied.
     inner: Mutex<StateLogInner>,
+    /// Held by the one thread that finishes pending deletions. Lock it before `inner`.
+    deletion_finisher: Mutex<()>,
+    /// Held while the queues of a deleted topic are removed, during which `inner` is unlocked. Lock
+    /// it after `inner`, and release it before locking `inner` again.
+    queue_removal: Mutex<()>,
     /// The log position of each topic's last deletion. An entry is kept for as long as the log has
     /// records before that position.
     deletion_phy_offset_by_topic: RwLock<HashMap<String, u64>>,
@@ -116,6 +122,10 @@ struct StateLogInner {
     next_queue_offset: i64,
     /// [`MessageStore::truncation_count`] when records were last applied.
     seen_log_truncation_count: u64,
+    /// [`store::CorruptionReport::lost_count`] at the writer's last tick.
+    seen_lost_range_count: u64,
+    /// See [`StateLog::has_skipped_lost_records`].
+    has_skipped_lost_records: bool,
     /// Whether the queues of already deleted topics must be emptied again when the next snapshot is
     /// loaded. This is needed after a log truncation, because the messages of a deleted topic may
     /// have been replicated again.
@@ -192,6 +202,8 @@ impl StateLog {
                 metadata_end_phy_offset: Some(0),
                 ..StateLogInner::default()
             }),
+            deletion_finisher: Mutex::new(()),
+            queue_removal: Mutex::new(()),
             deletion_phy_offset_by_topic: RwLock::default(),
             delivered_delayed_phy_offsets: RwLock::default(),
             escaped_due_messages: EscapedDueMessages::default(),
@@ -212,9 +224,12 @@ impl StateLog {
     }
 
     /// Sets the listener that receives the progress of delayed messages when it is read from the
-    /// log. Only the first call has an effect.
-    pub fn on_progress(&self, listener: DelayProgressListener) {
-        let _ = self.delay_progress_listener.set(listener);
+    /// log. `file_progress` is the listener's progress so far, which replaces that of lost records.
+    /// Only the first call has an effect.
+    pub fn on_progress(&self, file_progress: DelayProgress, listener: DelayProgressListener) {
+        if self.delay_progress_listener.set(listener).is_ok() {
+            self.inner.lock().delay_progress = file_progress;
+        }
     }
 
     /// Adds the metadata tables to the state that is stored in the log. Only the first call has an
@@ -392,6 +407,18 @@ impl StateLog {
         }
     }
 
+    /// Applies the rest of the log, and returns whether [`Self::begin_writing`] would have to wait
+    /// for a repair. This is for a thread that must not wait that long.
+    pub fn would_wait_for_repair(&self) -> bool {
+        if self.store.has_undispatched_corruption() {
+            return true;
+        }
+
+        let wait_count = self.store.repair_wait_count();
+        let is_caught_up = self.catch_up_before_writing(&mut self.inner.lock());
+        !is_caught_up && self.store.repair_wait_count() != wait_count
+    }
+
     /// Applies the rest of the log, and returns the locked state. If a read fails on a corrupted
     /// record, waits for the repair and tries again. If there is no repair to wait for, poisons the
     /// store.
@@ -415,7 +442,7 @@ impl StateLog {
 
             // Release the lock while waiting, because requests need it too.
             drop(inner);
-            let awaits_repair = self.store.repair_wait_count() != wait_count;
+            let awaits_repair = self.store.has_awaited_repair_since(wait_count);
             if !awaits_repair || !self.store.pause_for_repair() {
                 self.poison_unreadable_store();
                 return self.inner.lock();

@@ -20,7 +20,7 @@ const READ_UNITS: usize = 1_024;
 
 /// Whether this broker's state still follows the state log after a batch of records has been
 /// applied.
-enum Attachment {
+pub(super) enum Attachment {
     Attached,
     /// The state ignores the log's changes until the next snapshot.
     Detached,
@@ -32,9 +32,9 @@ impl StateLog {
     ///
     /// # Errors
     ///
-    /// Fails if a record cannot be read or is unusable. In that case, no record is applied. If
-    /// reading from the store has failed, the next call retries the read. After any other error,
-    /// the state is detached, which means that it no longer follows the log.
+    /// Fails if a record cannot be read or decoded, but not if it is lost. In that case, no record
+    /// is applied. If reading from the store has failed, the next call retries the read. After any
+    /// other error, the state is detached, which means that it no longer follows the log.
     pub fn catch_up(&self) -> Result<(), StateLogRecordError> {
         self.apply_new_records(&mut self.inner.lock())
     }
@@ -90,13 +90,17 @@ impl StateLog {
         let search_from = if is_file_state_stale { 0 } else { start };
 
         // Load the newest snapshot, or else apply the new changes.
-        let attach_result = match self.newest_snapshot(search_from..end) {
+        let mut attach_result = match self.newest_snapshot(search_from..end) {
             Ok(Some(last_snapshot_record)) => self.load_snapshot(
                 inner,
                 last_snapshot_record,
                 first_newer_than_state..end,
                 has_foreign_offsets,
             ),
+            // The end of the only snapshot may be among the records that the queue lacks.
+            Ok(None) if (is_reload || is_file_state_stale) && self.has_gaps(end) => {
+                Err(StateLogRecordError::Damaged)
+            }
             // Without a snapshot, there is nothing to reload from.
             Ok(None) if is_reload => Ok(Attachment::Detached),
             // A detached state ignores changes until the next snapshot.
@@ -106,6 +110,18 @@ impl StateLog {
                 .map(|()| Attachment::Attached),
             Err(error) => Err(error),
         };
+
+        // Continue without lost records. A record that recovery has skipped may still be repaired.
+        let is_damaged = matches!(attach_result, Err(StateLogRecordError::Damaged));
+        if is_damaged && !self.store.has_undispatched_corruption() {
+            let applied_end = (is_attached && !is_reload).then_some(start);
+            attach_result = self.load_intact_records(
+                inner,
+                first_newer_than_state..end,
+                has_foreign_offsets,
+                applied_end,
+            );
+        }
 
         match attach_result {
             Ok(Attachment::Attached) => {}
@@ -255,7 +271,7 @@ impl StateLog {
 
     /// Returns the last record of the newest snapshot that ends within the given range of queue
     /// offsets.
-    fn newest_snapshot(
+    pub(super) fn newest_snapshot(
         &self,
         offsets: Range<i64>,
     ) -> Result<Option<StateRecordEntry>, StateLogRecordError> {
@@ -274,7 +290,7 @@ impl StateLog {
 
     /// Calls `visit` for every row in these records, passing the row and the log position of its
     /// record.
-    fn visit_rows(
+    pub(super) fn visit_rows(
         &self,
         records: &[StateRecordEntry],
         mut visit: impl FnMut(StateLogRow, u64),
@@ -325,7 +341,7 @@ impl StateLog {
     ///
     /// `has_foreign_offsets` says that another program has written the file of consumer offsets. In
     /// that case, the current state counts as newer than the whole log.
-    fn load_snapshot(
+    pub(super) fn load_snapshot(
         &self,
         inner: &mut StateLogInner,
         last_record: StateRecordEntry,
@@ -363,7 +379,7 @@ impl StateLog {
 
         // Some parts of the state, such as the queue ends, have no JSON file. So take them from the
         // log even if the log is older.
-        self.apply_log_only_state(inner, &mut update, queue_ends_position, is_log_newer);
+        self.apply_log_only_state(inner, &mut update, Some(queue_ends_position), is_log_newer);
 
         if !is_log_newer {
             self.complete_kept_state(update, has_foreign_offsets);
@@ -385,7 +401,7 @@ impl StateLog {
     /// Reads the last row of the snapshot that ends with `last_record`. Returns the queue offset of
     /// the snapshot's first record, and the log position for which the queue ends that the snapshot
     /// lists are valid.
-    fn read_snapshot_end(
+    pub(super) fn read_snapshot_end(
         &self,
         last_record: StateRecordEntry,
     ) -> Result<(i64, u64), StateLogRecordError> {
@@ -400,7 +416,11 @@ impl StateLog {
     /// Called when the current state is kept, because the log is not newer. The current state came
     /// from JSON files, which may lack some parts. This function takes those parts from `update`,
     /// the state in the log.
-    fn complete_kept_state(&self, update: MergedStateLogChanges, has_foreign_offsets: bool) {
+    pub(super) fn complete_kept_state(
+        &self,
+        update: MergedStateLogChanges,
+        has_foreign_offsets: bool,
+    ) {
         // A file of offsets that another program has written makes the whole state count as newer.
         // But the files of topics and groups may still lag behind the log. So take these two tables
         // from the log.
@@ -414,16 +434,18 @@ impl StateLog {
 
     /// Applies the parts of a snapshot that are stored only in the log and in no other file. These
     /// parts are topic deletions, queue ends, users, lite subscriptions and forks. The queue ends
-    /// are valid for the log position `position`.
-    fn apply_log_only_state(
+    /// are valid for the log position `queue_ends_position`, and are not applied without one.
+    pub(super) fn apply_log_only_state(
         &self,
         inner: &mut StateLogInner,
         update: &mut MergedStateLogChanges,
-        position: u64,
+        queue_ends_position: Option<u64>,
         is_log_newer: bool,
     ) {
         self.replace_topic_deletions(inner, update, is_log_newer);
-        self.apply_queue_ends(update, position);
+        if let Some(position) = queue_ends_position {
+            self.apply_queue_ends(update, position);
+        }
         drop(std::mem::take(&mut update.light_queue_max_offsets));
 
         inner.users = ReplayedAclUserTable::default();
@@ -440,7 +462,7 @@ impl StateLog {
     /// already applied the parts of the state that are stored only in the log.
     ///
     /// `snapshot_phy_offset` is the log position of the snapshot's last record.
-    fn replace_state(
+    pub(super) fn replace_state(
         &self,
         inner: &mut StateLogInner,
         update: MergedStateLogChanges,

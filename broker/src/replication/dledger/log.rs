@@ -429,6 +429,8 @@ impl PersistedRaftState {
 /// message that depends on it. The file also contains a position up to which the log was committed.
 /// After a restart, the queues do not have to be rebuilt for the records below that position.
 ///
+/// `state.bak` has the same content, so the loss of one file loses neither a vote nor a membership.
+///
 /// Layout: the committed position (8 bytes), the boot id (16 bytes), whether the flush mode is
 /// SYNC_FLUSH (1 byte), and the hard state.
 pub struct RaftStateFile {
@@ -720,18 +722,18 @@ mod tests {
         assert_eq!(RaftStateFile::load(dir.path()).unwrap(), None);
         saved(dir.path(), false);
         let path = state_path(dir.path());
+        let copy_path = path.with_added_extension("bak");
         let bytes = fs::read(&path).unwrap();
         let state = RaftStateFile::load(dir.path()).unwrap();
-        let slot_len = bytes.len() / 2;
-        let used = bytes[..slot_len].iter().rposition(|b| *b != 0).unwrap();
+        let used = bytes.iter().rposition(|b| *b != 0).unwrap();
         for at in 0..=used {
             let mut bad = bytes.clone();
             bad[at] ^= 0x10;
             fs::write(&path, &bad).unwrap();
+            fs::write(&copy_path, &bytes).unwrap();
             assert_eq!(RaftStateFile::load(dir.path()).unwrap(), state, "byte {at}");
 
-            bad[slot_len + at] ^= 0x10;
-            fs::write(&path, &bad).unwrap();
+            fs::write(&copy_path, &bad).unwrap();
             assert!(RaftStateFile::load(dir.path()).is_err(), "byte {at}");
             fs::write(&path, &bytes[..at]).unwrap();
             assert!(RaftStateFile::load(dir.path()).is_err(), "cut at {at}");

@@ -388,6 +388,7 @@ impl DLedgerHandle {
             commit_log_health: CommitLogHealthMonitor::new(&broker.node.settings, Instant::now()),
             background_writes_until: Instant::now(),
             ineligibility: None,
+            is_promotion_awaiting_repair: false,
             leader_term: None,
             active_peers: BTreeSet::new(),
             namesrv_registration_due_at: None,
@@ -725,14 +726,10 @@ fn open_member(
     )
     .retry_while(can_recover);
 
-    // The member may have lost log entries that it had acknowledged, in three ways:
-    // - Its log was replaced with an older copy. Only the store can detect that. The state file is
-    //   in the log's directory, so it was replaced too, and lacks the member's newer votes.
-    // - The last entries of its log were corrupted, and recovery has removed them.
-    // - The member has crashed.
+    // The member may have lost log entries that it had acknowledged, either in a crash, or because
+    // the last entries of its log were corrupted and recovery has removed them.
     let may_have_lost_entries = startup_state.raft_state.as_ref().is_some_and(|state| {
-        store.was_log_replaced()
-            || store.has_lost_synced_records()
+        store.has_lost_synced_records()
             || state.may_have_lost(store.last_shutdown(), store.written_offset())
     });
 
@@ -754,6 +751,12 @@ fn open_member(
     // Take the hard state from the state file. Without that file, a store that was restored from a
     // backup derives the hard state from its log. Any other member starts without a hard state.
     let hard_state = match &startup_state.raft_state {
+        // The state file is in the log's directory. If the log was replaced with an older copy, the
+        // file was replaced too, and lacks the member's newer votes.
+        Some(state) if store.was_log_replaced() => Some(HardState {
+            data_loss_state: RaftMemberDataLossState::Empty,
+            ..state.hard_state.clone()
+        }),
         Some(state) => Some(state.hard_state.clone()),
         None if startup_state.is_restored_backup => restored_state(store, &settings.membership),
         None => None,
@@ -855,6 +858,8 @@ struct RaftDriver {
     background_writes_until: Instant,
     /// The reason why this member must not lead, as it was last logged.
     ineligibility: Option<LeaderIneligibility>,
+    /// Whether this member was elected, but could not become master because its log awaits a repair.
+    is_promotion_awaiting_repair: bool,
     /// Set while this member leads the group.
     leader_term: Option<LeaderTerm>,
     /// The members from which this leader has recently received a message.
@@ -1275,8 +1280,14 @@ impl RaftDriver {
             .broker
             .upgrade()
             .and_then(|broker| EventLoopStall::of(&broker));
-        self.member
-            .set_has_space(has_space && event_loop_stall.is_none());
+
+        // The same applies to a broker that must wait for a repair before it becomes master.
+        if self.is_promotion_awaiting_repair {
+            let report = self.store.corruption_report();
+            self.is_promotion_awaiting_repair = !report.awaiting_repair.is_empty();
+        }
+        let can_serve = event_loop_stall.is_none() && !self.is_promotion_awaiting_repair;
+        self.member.set_has_space(has_space && can_serve);
 
         let ineligibility = self.member.ineligibility();
         if ineligibility == self.ineligibility {
@@ -1285,6 +1296,15 @@ impl RaftDriver {
         self.ineligibility = ineligibility;
         self.is_status_stale = true;
         match ineligibility {
+            // The Raft member cannot distinguish a broker that cannot serve from a full log.
+            Some(LeaderIneligibility::NoRoom) if has_space && !can_serve => {
+                let why = if self.is_promotion_awaiting_repair {
+                    "its log awaits a repair"
+                } else {
+                    "an event loop is stuck"
+                };
+                tracing::warn!(%why, "this member cannot be leader now");
+            }
             Some(why) => tracing::warn!(%why, "this member cannot be leader now"),
             None => tracing::info!("this member can be leader again"),
         }
@@ -1309,6 +1329,13 @@ impl RaftDriver {
         let Some(broker) = self.broker.upgrade() else {
             return;
         };
+
+        // This thread must not wait for a repair, because the other members need its votes.
+        self.is_promotion_awaiting_repair = broker.state_log.would_wait_for_repair();
+        if self.is_promotion_awaiting_repair {
+            return;
+        }
+
         self.leader_term = Some(LeaderTerm {
             term,
             is_master: true,

@@ -81,6 +81,28 @@ impl StateLogOffsetTable {
         }
     }
 
+    /// Like [`Self::push`], but never raises or removes an offset.
+    pub(crate) fn push_if_lower(&mut self, mut row: ConsumerOffsetRow) {
+        row.queues.retain(|(queue_id, offset)| {
+            let earlier_offset = self.offset(&row.group, &row.topic, *queue_id);
+            offset.is_some_and(|offset| earlier_offset.is_none_or(|earlier| offset < earlier))
+        });
+        self.push(row);
+    }
+
+    fn offset(&self, group: &str, topic: &str, queue_id: i32) -> Option<i64> {
+        let topics = self.by_group_topic_queue.get(group);
+        if let Some(logged) = topics.and_then(|topics| topics.get(topic)?.get(&queue_id)) {
+            return logged.offset;
+        }
+        if queue_id != 0 || !store::is_light_queue(topic) {
+            return None;
+        }
+
+        let light_offset = self.light_queues.get(group)?.get(topic)?;
+        StateLogConsumerOffset::of_light(*light_offset).offset
+    }
+
     /// Sets the offset of a light queue that has no pending reset.
     pub(crate) fn push_light(&mut self, group: &str, queue: &str, offset: i64) {
         if let Some(queues) = self

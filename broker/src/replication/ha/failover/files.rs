@@ -7,7 +7,7 @@
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::{fs, io};
 
 use broker_core::node::settings::BrokerSettings;
@@ -83,6 +83,8 @@ pub(crate) struct ReplicaStateFiles {
     /// The prefix `cluster#name#`, with which the content of `brokerIdentity` begins.
     cluster_and_broker_name_prefix: String,
     saved: PersistedMemberState,
+    /// The first file that was found corrupted, and was repaired or removed.
+    corrupted_path: OnceLock<PathBuf>,
 }
 
 impl ReplicaStateFiles {
@@ -102,6 +104,7 @@ impl ReplicaStateFiles {
                 config.broker_cluster_name, config.broker_name
             ),
             saved: PersistedMemberState::default(),
+            corrupted_path: OnceLock::new(),
         }
     }
 
@@ -117,7 +120,7 @@ impl ReplicaStateFiles {
         if was_log_replaced || store.last_shutdown() == LastShutdown::PowerLost {
             // If the write fails, remove the file instead. That works even on a full disk, and a
             // member without the file is untrusted too.
-            self.distrust(was_log_replaced)
+            self.distrust(store, was_log_replaced)
                 .or_else(|_| remove(&*self.disk, &self.state_path))?;
         }
 
@@ -133,8 +136,13 @@ impl ReplicaStateFiles {
 
     /// Marks the member as untrusted in `memberState`. If the log was replaced, also removes the
     /// epochs from that file.
-    fn distrust(&self, was_log_replaced: bool) -> io::Result<()> {
-        let Some(mut file) = MemberStateFile::decode(&read(&self.state_path)?) else {
+    fn distrust(&self, store: &MessageStore, was_log_replaced: bool) -> io::Result<()> {
+        let bytes = read(&self.state_path)?;
+        let Some(mut file) = MemberStateFile::decode(&bytes) else {
+            if !bytes.is_empty() {
+                store.report_repaired_file(&self.state_path);
+            }
+
             // A corrupted file must not become readable again with its old content.
             return remove(&*self.disk, &self.state_path);
         };
@@ -154,6 +162,9 @@ impl ReplicaStateFiles {
     /// apply to the current log are reset, both in the result and in the files.
     pub(super) fn load(&mut self, store: &MessageStore) -> io::Result<PersistedMemberState> {
         self.saved = self.read_and_repair()?;
+        if let Some(path) = self.corrupted_path.take() {
+            store.report_repaired_file(&path);
+        }
 
         let mut corrected = self.saved.clone();
         if store.written_offset() == store.min_phy_offset() {
@@ -189,6 +200,7 @@ impl ReplicaStateFiles {
                     "{} is corrupted. This member is not elected until it has caught up with a master",
                     self.state_path.display()
                 );
+                let _ = self.corrupted_path.set(self.state_path.clone());
                 remove(&*self.disk, &self.state_path)?;
             }
         }
@@ -271,6 +283,7 @@ impl ReplicaStateFiles {
             return;
         }
 
+        let _ = self.corrupted_path.set(path.to_owned());
         let file = path.display();
         match write(&*self.disk, path, intact_content) {
             Ok(()) => tracing::error!("{file} was corrupted or missing, and has been repaired"),
@@ -449,6 +462,7 @@ mod tests {
             state_path: root.join("memberState"),
             cluster_and_broker_name_prefix: "cluster#group#".to_owned(),
             saved: PersistedMemberState::default(),
+            corrupted_path: OnceLock::new(),
         }
     }
 
