@@ -39,7 +39,8 @@ pub(crate) fn message_id(body: &[u8]) -> MessageId {
         padding == "x".repeat(padding.len()),
         "a body has changed: {id}"
     );
-    id.parse().expect("a body has changed")
+    id.parse()
+        .unwrap_or_else(|_| panic!("a body has changed: {id}"))
 }
 
 pub(crate) fn messages(response: &RemotingCommand) -> Vec<MessageExt> {

@@ -28,8 +28,23 @@ pub type MutexGuard<'a, T> = MeteredGuard<parking_lot::MutexGuard<'a, T>>;
 
 impl<T> MutexGuard<'_, T> {
     pub fn unlocked<R>(this: &mut Self, work: impl FnOnce() -> R) -> R {
-        Self::between_holds(this, |guard| parking_lot::MutexGuard::unlocked(guard, work))
+        Self::between_holds(this, |guard| run_unlocked(guard, work))
     }
+}
+
+/// Releases the mutex, runs `work`, and takes the mutex again.
+fn run_unlocked<T, R>(guard: &mut parking_lot::MutexGuard<'_, T>, work: impl FnOnce() -> R) -> R {
+    let mutex = parking_lot::MutexGuard::mutex(guard);
+    parking_lot::MutexGuard::unlocked(guard, || {
+        let result = work();
+
+        // `parking_lot` takes the mutex again by blocking the operating system thread, which all
+        // simulated threads share. So stay suspended until the mutex is free.
+        if is_simulated() {
+            drop(scheduler::acquire(|| mutex.try_lock()));
+        }
+        result
+    })
 }
 
 /// See [`parking_lot::Mutex`].
@@ -157,12 +172,7 @@ impl Condvar {
         if !is_simulated() {
             return WaitTimeoutResult(self.native.wait_for(guard, timeout).timed_out());
         }
-        let mutex = parking_lot::MutexGuard::mutex(guard);
-        parking_lot::MutexGuard::unlocked(guard, || {
-            let result = self.suspend(timeout);
-            drop(scheduler::acquire(|| mutex.try_lock()));
-            result
-        })
+        run_unlocked(guard, || self.suspend(timeout))
     }
 
     fn suspend(&self, timeout: Duration) -> WaitTimeoutResult {
