@@ -411,11 +411,13 @@ impl LogRepair {
         let mut client_addresses: BTreeSet<String> =
             registered.unwrap_or_default().into_keys().collect();
 
-        // The name servers do not list a master that is still starting. But a slave knows its
-        // master's address, so add that address.
+        // The name servers do not list a master that is still starting. So a slave adds the master
+        // that it follows, or else the one that has polled it most recently.
         let role = broker.node.role.current();
+        let starting_master = broker.replicas.starting_master();
         if role.role == ReplicaRole::Slave {
-            client_addresses.extend(role.master.address.clone());
+            let announced = starting_master.as_ref().map(|master| &master.for_clients);
+            client_addresses.extend(role.master.address.as_ref().or(announced).cloned());
         }
         client_addresses.extend(broker.replicas.slave_addresses());
         client_addresses.remove(&broker.node.address());
@@ -429,16 +431,18 @@ impl LogRepair {
             .max(broker.replicas.recent_slave_count());
 
         // For each member, prefer the address that it has for other brokers, if that is known.
+        let address_for_brokers = |address: String| match &starting_master {
+            Some(master) if master.for_clients == address => master.for_brokers.clone(),
+            _ => broker
+                .replicas
+                .address_for_brokers(&address)
+                .unwrap_or(address),
+        };
         OtherMembers {
             is_complete: has_name_server_answered && client_addresses.len() >= expected_count,
             addresses: client_addresses
                 .into_iter()
-                .map(|address| {
-                    broker
-                        .replicas
-                        .address_for_brokers(&address)
-                        .unwrap_or(address)
-                })
+                .map(address_for_brokers)
                 .collect(),
         }
     }

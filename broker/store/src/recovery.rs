@@ -269,7 +269,7 @@ pub(crate) fn index_hashes(
 }
 
 /// Extracts from a log record what is needed to add the record to its consume queue and to the key
-/// index. Returns `None` if the record's topic or queue id is invalid.
+/// index. Returns `None` for a filler, and if the record's topic or queue id is invalid.
 pub(crate) fn to_dispatched_message(
     queues: &ConsumeQueueStore,
     record: &StoredRecord<'_>,
@@ -277,6 +277,8 @@ pub(crate) fn to_dispatched_message(
 ) -> Result<Option<DispatchedMessage>, StoreError> {
     let queue = match queues.get(record.topic, record.queue_id) {
         Ok(queue) => queue,
+        // A filler has an empty topic, and is meant to belong to no queue.
+        Err(StoreError::Invalid(_)) if record.topic.is_empty() => return Ok(None),
         Err(StoreError::Invalid(text)) => {
             tracing::warn!(
                 text,

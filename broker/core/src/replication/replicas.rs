@@ -11,6 +11,15 @@ use config::broker::BrokerConfig;
 use runtime::sync::Mutex;
 use store::Clock;
 
+/// The addresses of a master that is catching up with its slaves. No name server lists it yet.
+#[derive(Clone, Debug)]
+pub struct StartingMaster {
+    /// The address at which clients reach the master's main port.
+    pub for_clients: String,
+    /// The address at which other brokers reach the master's main port.
+    pub for_brokers: String,
+}
+
 /// The conditions that must hold before a synchronous master acknowledges a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InSyncReplicaPolicy {
@@ -144,6 +153,8 @@ pub struct SlaveReplicaSet {
     /// Maps a slave's client-facing address to its broker-facing address. A slave is added when it
     /// contacts this broker to ask whether this broker is its master.
     internal_by_external_address: Mutex<BTreeMap<String, String>>,
+    /// On a slave: the master that has most recently announced that it is starting.
+    starting_master: Mutex<Option<StartingMaster>>,
 }
 
 impl SlaveReplicaSet {
@@ -158,6 +169,7 @@ impl SlaveReplicaSet {
             has_enough_in_sync: AtomicBool::new(true),
             in_sync_replicated_offset: AtomicI64::new(NOT_REPLICATED),
             internal_by_external_address: Mutex::default(),
+            starting_master: Mutex::default(),
         }
     }
 
@@ -199,6 +211,17 @@ impl SlaveReplicaSet {
     pub fn slave_addresses(&self) -> Vec<String> {
         let addresses = self.internal_by_external_address.lock();
         addresses.keys().cloned().collect()
+    }
+
+    /// Records the addresses of a starting master that has contacted this slave.
+    pub fn record_starting_master(&self, master: StartingMaster) {
+        *self.starting_master.lock() = Some(master);
+    }
+
+    /// The starting master that has contacted this slave most recently. It may have begun to serve,
+    /// or have stopped, since then.
+    pub fn starting_master(&self) -> Option<StartingMaster> {
+        self.starting_master.lock().clone()
     }
 
     /// Adds a connected slave.

@@ -256,7 +256,7 @@ pub(super) async fn compare_with_slave(
     client: &RemotingClient,
     address: &str,
 ) -> Result<SlaveLogComparison, ReplicationError> {
-    let Some(info) = peer::fetch_peer_info(client, address).await? else {
+    let Some(info) = peer::fetch_slave_info(client, broker, address).await? else {
         return Ok(SlaveLogComparison::Apache);
     };
     // Check that the broker at this address belongs to this group. If the slave is gone, a broker

@@ -15,6 +15,7 @@ use broker_core::BrokerState;
 use broker_core::leadership::Leadership;
 use broker_core::metadata::topic::TRANS_HALF_TOPIC;
 use broker_core::node::role::{MasterAddress, ReplicaRole};
+use broker_core::replication::replicas::StartingMaster;
 use controller::epochs::MasterEpochHistory;
 use protocol::json::{self, JsonError};
 use protocol::{RemotingCommand, request_code, response_code};
@@ -266,12 +267,14 @@ struct CommitLogChecksumResponse {
     checksums: Vec<Option<u32>>,
 }
 
-/// The request field that holds the address at which clients reach a slave. The slave sends this
-/// field while it looks for its master.
+/// The request field that holds the address at which clients reach the sender. A slave sends this
+/// field while it looks for its master, and a starting master while it polls its slaves.
 const CALLER: &str = "caller";
-/// The request field that holds the address at which other brokers reach a slave. The slave sends
-/// this field while it looks for its master.
+/// The request field that holds the address at which other brokers reach the sender. It is sent
+/// together with [`CALLER`].
 const CALLER_FOR_BROKERS: &str = "callerForBrokers";
+/// The request field that is present if the sender is a starting master.
+const CALLER_IS_MASTER: &str = "callerIsMaster";
 
 /// Serves HA_PEER_INFO.
 pub(crate) fn get_peer_info(
@@ -281,7 +284,14 @@ pub(crate) fn get_peer_info(
     if let (Some(caller), Some(for_brokers)) =
         (request.ext(CALLER), request.ext(CALLER_FOR_BROKERS))
     {
-        broker.replicas.record_slave_address(caller, for_brokers);
+        if request.ext(CALLER_IS_MASTER).is_some() {
+            broker.replicas.record_starting_master(StartingMaster {
+                for_clients: caller.to_owned(),
+                for_brokers: for_brokers.to_owned(),
+            });
+        } else {
+            broker.replicas.record_slave_address(caller, for_brokers);
+        }
     }
     RemotingCommand::response(response_code::SUCCESS).json_body(&PeerReplicationInfo::of(broker))
 }
@@ -527,10 +537,31 @@ pub(super) async fn fetch_master_info(
     broker: &BrokerState,
     address: &str,
 ) -> Result<Option<PeerReplicationInfo>, PeerBrokerRequestError> {
-    let request = RemotingCommand::request(HA_PEER_INFO)
-        .with_ext(CALLER, broker.node.address())
-        .with_ext(CALLER_FOR_BROKERS, broker.node.address_for_brokers());
+    call_peer_info(client, address, peer_info_request_from(broker)).await
+}
+
+/// Asks a slave for its replication info. A starting master includes its addresses, which no name
+/// server lists yet. The slave needs them to repair a corrupted record or to give it up, and cannot
+/// send its log past that record before it has done so.
+pub(super) async fn fetch_slave_info(
+    client: &RemotingClient,
+    broker: &BrokerState,
+    address: &str,
+) -> Result<Option<PeerReplicationInfo>, PeerBrokerRequestError> {
+    // A slave that acts as master also polls the other slaves.
+    if broker.node.role.role() == ReplicaRole::Slave {
+        return fetch_peer_info(client, address).await;
+    }
+
+    let request = peer_info_request_from(broker).with_ext(CALLER_IS_MASTER, "true");
     call_peer_info(client, address, request).await
+}
+
+/// Builds an HA_PEER_INFO request that contains the addresses of `broker`.
+fn peer_info_request_from(broker: &BrokerState) -> RemotingCommand {
+    RemotingCommand::request(HA_PEER_INFO)
+        .with_ext(CALLER, broker.node.address())
+        .with_ext(CALLER_FOR_BROKERS, broker.node.address_for_brokers())
 }
 
 /// Asks the elected master at `address` for its replication info. Fails if the newest epoch of that

@@ -120,8 +120,9 @@ impl ReplicaStateFiles {
         if was_log_replaced || store.last_shutdown() == LastShutdown::PowerLost {
             // If the write fails, remove the file instead. That works even on a full disk, and a
             // member without the file is untrusted too.
-            self.distrust(store, was_log_replaced)
+            self.distrust(was_log_replaced)
                 .or_else(|_| remove(&*self.disk, &self.state_path))?;
+            self.report_repair(store);
         }
 
         if was_log_replaced {
@@ -134,13 +135,19 @@ impl ReplicaStateFiles {
         Ok(())
     }
 
+    fn report_repair(&self, store: &MessageStore) {
+        if let Some(path) = self.corrupted_path.get() {
+            store.report_repaired_file(path);
+        }
+    }
+
     /// Marks the member as untrusted in `memberState`. If the log was replaced, also removes the
     /// epochs from that file.
-    fn distrust(&self, store: &MessageStore, was_log_replaced: bool) -> io::Result<()> {
+    fn distrust(&self, was_log_replaced: bool) -> io::Result<()> {
         let bytes = read(&self.state_path)?;
         let Some(mut file) = MemberStateFile::decode(&bytes) else {
             if !bytes.is_empty() {
-                store.report_repaired_file(&self.state_path);
+                let _ = self.corrupted_path.set(self.state_path.clone());
             }
 
             // A corrupted file must not become readable again with its old content.
@@ -162,9 +169,7 @@ impl ReplicaStateFiles {
     /// apply to the current log are reset, both in the result and in the files.
     pub(super) fn load(&mut self, store: &MessageStore) -> io::Result<PersistedMemberState> {
         self.saved = self.read_and_repair()?;
-        if let Some(path) = self.corrupted_path.take() {
-            store.report_repaired_file(&path);
-        }
+        self.report_repair(store);
 
         let mut corrected = self.saved.clone();
         if store.written_offset() == store.min_phy_offset() {
