@@ -135,6 +135,12 @@ impl Cluster {
             cluster.start_server("mqnamesrv", &format!("n{n}"), *port, &config);
         }
 
+        // A broker logs a warning if a name server does not listen yet.
+        for port in name_server_ports {
+            let connect = async || std::net::TcpStream::connect(local(port.listen)).is_ok();
+            eventually("a listening name server", connect).await;
+        }
+
         let count = match mode {
             Mode::Single => 1,
             Mode::DLedger => 3,

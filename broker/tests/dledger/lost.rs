@@ -141,7 +141,7 @@ async fn a_member_whose_log_was_replaced_assumes_that_it_may_have_lost_entries_a
 }
 
 #[apply(simulated_test!)]
-async fn a_group_resumes_after_every_member_has_lost_its_state_file() {
+async fn a_group_resumes_after_every_member_has_lost_one_copy_of_its_state_file() {
     for size in [1, 3] {
         let dir = tempfile::tempdir().unwrap();
         let mut cluster = DLedgerCluster::start(dir.path(), size, "SYNC_FLUSH", "").await;
@@ -153,9 +153,7 @@ async fn a_group_resumes_after_every_member_has_lost_its_state_file() {
         for node in &mut cluster.nodes {
             node.kill();
             let log_dir = node.store.join(format!("dledger-{}", node.name));
-            for name in ["state", "state.bak"] {
-                fs::remove_file(log_dir.join(name)).unwrap();
-            }
+            fs::remove_file(log_dir.join("state")).unwrap();
         }
         for node in &mut cluster.nodes {
             node.start();

@@ -137,7 +137,8 @@ impl DoubleBufferedFile {
     ///
     /// If no slot is intact. The error is `InvalidData`, unless a slot cannot be read.
     pub fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
-        let slots = slot_paths(path).map(fs::read);
+        let [first, second] = slot_paths(path);
+        let slots = [fs::read(first), fs::read(second)];
         if let Some((_, _, content)) = newest(&slots) {
             return Ok(Some(content.to_vec()));
         }

@@ -249,6 +249,9 @@ fn intact_queues_and_index_files_of_apache_are_not_rebuilt() {
                 entries.unwrap();
             }
         }
+
+        // The scrubber reads only what is synced, and a killed broker has left unsynced records.
+        assert!(store.wait_flushed(store.written_offset(), TIMEOUT));
         crate::corruption::scrub(&store);
 
         let report = store.corruption_report();

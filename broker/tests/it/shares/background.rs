@@ -139,6 +139,7 @@ async fn one_user_cannot_send_unlimited_messages_with_a_delay_level() {
 async fn a_user_who_writes_too_much_to_the_audit_log_is_slowed_down() {
     const BYTES_PER_SECOND: usize = 32 << 10;
     const BURST_BYTES: usize = 4 << 20;
+    const NAME_BYTES: usize = 1_000;
     const WAIT: Duration = Duration::from_secs(10);
     let rig = SharedBroker::start().await;
     let state = &rig.broker.state;
@@ -148,10 +149,11 @@ async fn a_user_who_writes_too_much_to_the_audit_log_is_slowed_down() {
         (response.code, start.elapsed())
     };
 
-    // Both users have used up their burst. Then they send a request whose name costs 20 s.
-    // It is audited although the name is illegal.
-    let long_name = "x".repeat(20 * BYTES_PER_SECOND);
-    let list = json!({"topicList": [long_name]});
+    // Both users have used up their burst. Then they send a request whose names cost 20 s.
+    // It is audited although the names are illegal.
+    let name_count = 20 * BYTES_PER_SECOND / NAME_BYTES;
+    let names = Vec::from_iter((0..name_count).map(|index| format!("{index:0NAME_BYTES$}")));
+    let list = json!({"topicList": names});
     let delete_list = request(code::DELETE_TOPIC_IN_BROKER_LIST, &[]).with_body(list.to_string());
     for user in ["chief", "noisy"] {
         let now = state.node.clock.monotonic();
