@@ -14,6 +14,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use broker_core::metadata::topic::TRANS_HALF_TOPIC;
 use fastrand::Rng;
 use harness::simulation::{run_seeds, selected_seeds};
 use harness::{Corruption, send_request};
@@ -25,7 +26,7 @@ use crate::corruption::report;
 use crate::faults::{Episode, Fault};
 use crate::generator::EpisodeGenerator;
 use crate::history::History;
-use crate::lost_tail::SYNC_MS;
+use crate::lost_tail::{DURABLE_MS, SYNC_MS};
 use crate::retention::fill_log_file;
 use crate::topology::{Mode, ServerId, Topology};
 
@@ -42,15 +43,12 @@ const MODES: [Mode; 7] = [
 const SEEDS: Range<u64> = 0..12;
 const EPISODES: usize = 3;
 const MAX_CORRUPTIONS: usize = 8;
-/// The time within which a broker records a sync of its log as the durable end.
-const DURABLE_MS: u64 = 2_000;
 /// The time within which a member repairs the ranges that it has found, if all members are up.
 const REPAIR_LIMIT_MS: u64 = 2_000;
 /// A transaction that was opened before an episode is committed this long after its start.
 const COMMIT_DELAY_MS: Range<u64> = 550..1_500;
 /// The topic of the messages that are corrupted if no other member keeps a copy.
 const EXPENDABLE_TOPIC: &str = "expendable";
-const HALF_TOPIC: &str = "RMQ_SYS_TRANS_HALF_TOPIC";
 
 /// The log positions of a record, and of two of its parts.
 struct RecordLayout {
@@ -59,7 +57,7 @@ struct RecordLayout {
     properties: Range<u64>,
 }
 
-/// What earlier episodes have done to the log of a broker group.
+/// The parts of a broker group's log that have expired or were corrupted in earlier episodes.
 #[derive(Clone, Default)]
 struct GroupLog {
     /// The files before this position may have expired on any member.
@@ -281,7 +279,7 @@ fn draw_corruptions(
     }
 
     let mut corruptions = Vec::new();
-    if let Some(half_message) = records.get(HALF_TOPIC).and_then(|all| all.last())
+    if let Some(half_message) = records.get(TRANS_HALF_TOPIC).and_then(|all| all.last())
         && rng.bool()
     {
         corruptions.push(Corruption::FlipBit(rng.u64(half_message.body.clone())));

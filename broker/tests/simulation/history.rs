@@ -824,6 +824,12 @@ impl History {
         }
     }
 
+    /// Stops a server cleanly, and waits until its process has exited.
+    pub(crate) fn stop(&mut self, server: ServerId) {
+        self.apply(&Fault::Stop(server));
+        self.apply(&Fault::AwaitExits);
+    }
+
     pub(crate) fn apply(&mut self, fault: &Fault) {
         if let Fault::SwapAddresses(..) = fault {
             // Finish all operations before the swap. A request in flight would otherwise reach the

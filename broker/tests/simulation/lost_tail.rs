@@ -19,6 +19,8 @@ pub(crate) const NAME: &str = "running";
 /// A time in ms that is long enough for the master's log to be synced to disk and copied to the
 /// other members.
 pub(crate) const SYNC_MS: u64 = 11_000;
+/// After this time, all members have written their files and have recorded the durable end.
+pub(crate) const DURABLE_MS: u64 = 2_000;
 
 #[derive(Clone, Copy, Debug)]
 enum Loss {

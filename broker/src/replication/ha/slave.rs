@@ -415,8 +415,8 @@ async fn align_with_upstream(
         check_segment_size(store, main_address, size)?;
     }
 
-    // If a file of this slave's log is missing, and the master still has that range, truncate the
-    // log at the gap. The stream then copies everything from the gap on.
+    // If a file is missing in the middle of this slave's log, and the master still has that range,
+    // truncate the log at the gap. The stream then copies everything from the gap on.
     if let Some(gap_start) = store.first_missing()
         && let Some((master_start, master_end)) =
             peer::fetch_upstream_range(&context.client, main_address).await?

@@ -96,22 +96,18 @@ impl CorruptedRanges {
 
     /// Adds and logs a range of the file at `path`, unless its start is listed already.
     pub(crate) fn add(&self, range: Range<u64>, path: &Path) {
-        let is_added = self.change(|entries| {
-            if entries.len() >= MAX_CORRUPTED_RANGES || entries.contains_key(&range.start) {
-                return false;
-            }
-            let entry = Entry {
-                end: range.end,
-                path: path.to_owned(),
-                found_at: runtime::time::now(),
-                is_lost: false,
-            };
-            entries.insert(range.start, entry);
-            true
-        });
-        if !is_added {
+        let mut entries = self.entries_by_start.lock();
+        if entries.len() >= MAX_CORRUPTED_RANGES || entries.contains_key(&range.start) {
             return;
         }
+        let entry = Entry {
+            end: range.end,
+            path: path.to_owned(),
+            found_at: runtime::time::now(),
+            is_lost: false,
+        };
+        entries.insert(range.start, entry);
+        drop(entries);
 
         tracing::error!(path = %path.display(), from = range.start, to = range.end, "a part of the commit log is damaged");
         if let Some(listener) = self.listener.get() {
@@ -261,36 +257,30 @@ impl CorruptedRanges {
 
     /// Lets readers skip the range that begins at `start`.
     pub(crate) fn mark_lost(&self, start: u64) {
-        self.change(|entries| {
-            if let Some(entry) = entries.get_mut(&start) {
-                entry.is_lost = true;
-            }
-        });
+        if let Some(entry) = self.entries_by_start.lock().get_mut(&start) {
+            entry.is_lost = true;
+        }
     }
 
     /// Removes the ranges that begin within `starts`.
     pub(crate) fn remove(&self, starts: Range<u64>) {
-        self.change(|entries| entries.retain(|start, _| !starts.contains(start)));
+        let mut entries = self.entries_by_start.lock();
+        entries.retain(|start, _| !starts.contains(start));
     }
 
     /// Replaces the range that begins at `start` by these parts of it.
     pub(crate) fn replace(&self, start: u64, parts: &[Range<u64>]) {
-        self.change(|entries| {
-            let Some(whole) = entries.remove(&start) else {
-                return;
+        let mut entries = self.entries_by_start.lock();
+        let Some(whole) = entries.remove(&start) else {
+            return;
+        };
+        for part in parts.iter().take(MAX_CORRUPTED_RANGES - entries.len()) {
+            let entry = Entry {
+                end: part.end,
+                ..whole.clone()
             };
-            for part in parts.iter().take(MAX_CORRUPTED_RANGES - entries.len()) {
-                let entry = Entry {
-                    end: part.end,
-                    ..whole.clone()
-                };
-                entries.insert(part.start, entry);
-            }
-        });
-    }
-
-    fn change<T>(&self, change: impl FnOnce(&mut BTreeMap<u64, Entry>) -> T) -> T {
-        change(&mut self.entries_by_start.lock())
+            entries.insert(part.start, entry);
+        }
     }
 
     /// Makes the report name `path` as the latest repaired file.

@@ -84,7 +84,9 @@ impl ScrubbedKeys {
     }
 }
 
-fn keys_of(record: &StoredRecord<'_>) -> impl Iterator<Item = PendingIndexEntry> + use<> {
+pub(super) fn keys_of(
+    record: &StoredRecord<'_>,
+) -> impl Iterator<Item = PendingIndexEntry> + use<> {
     let mut hashes = smallvec::SmallVec::new();
     let prefix = record::java_hash(record::java_hash(0, record.topic), "#");
     index_hashes(record, prefix, &mut hashes);

@@ -19,8 +19,9 @@ use crate::consume_queue::{ConsumeQueue, CqUnit};
 use crate::error::StoreError;
 use crate::fs::slot_file::replace_file;
 use crate::light_queue_map;
-use crate::recovery::{ignore_disk_full, index_hashes};
+use crate::recovery::ignore_disk_full;
 use crate::store::MessageStore;
+use crate::store::rebuild::keys_of;
 
 /// Has one line for each skipped range, with its start and its end as decimal numbers. Each topic
 /// that was deleted since then has a line with the log position of the deletion, [`DELETED`] and the
@@ -342,16 +343,13 @@ impl MessageStore {
     /// Marks the key index as corrupted if it lacks a record. Its entries are in the order of the
     /// log, so only a rebuild can add that record.
     fn check_keys_are_indexed(&self, record: &StoredRecord<'_>) -> Result<(), StoreError> {
-        let mut hashes = smallvec::SmallVec::new();
-        let prefix = record::java_hash(record::java_hash(0, record.topic), "#");
-        index_hashes(record, prefix, &mut hashes);
-        let (Some(index), Some(hash)) = (&self.index, hashes.first()) else {
+        let (Some(index), Some(key)) = (&self.index, keys_of(record).next()) else {
             return Ok(());
         };
 
         let generation = index.generation();
         let position = record.phy_offset;
-        let newest_match = index.query(*hash, 1, i64::MIN, i64::MAX, position + 1);
+        let newest_match = index.query(key.key_hash, 1, i64::MIN, i64::MAX, position + 1);
         if newest_match.is_ok_and(|positions| positions == [position]) {
             return Ok(());
         }

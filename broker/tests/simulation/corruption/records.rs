@@ -67,11 +67,6 @@ fn flip_bit(history: &mut History, member: ServerId, position: u64) {
     history.apply(&Fault::CorruptLog(member, Corruption::FlipBit(position)));
 }
 
-fn stop(history: &mut History, server: ServerId) {
-    history.apply(&Fault::Stop(server));
-    history.apply(&Fault::AwaitExits);
-}
-
 fn store_root(history: &mut History, member: ServerId) -> PathBuf {
     let root_of = |broker: &broker::Broker| broker.state.store.config().root.clone();
     history.cluster.with_broker(member, root_of)
@@ -112,7 +107,7 @@ fn a_single_broker_loses_only_the_corrupted_state_record() {
         commit_offset(history, "3");
         create_topic(history, "second-topic");
         let position = find_record(history, STATE_TOPIC, victim);
-        stop(history, SINGLE_MASTER);
+        history.stop(SINGLE_MASTER);
 
         let field = if is_header_corrupted {
             MAGIC_OFFSET
@@ -140,7 +135,7 @@ fn a_single_broker_loses_only_the_corrupted_state_record() {
             assert_eq!(state_of_master(history), (has_topics, Some(offset), 11));
 
             // The second start has only the log.
-            stop(history, SINGLE_MASTER);
+            history.stop(SINGLE_MASTER);
             fs::remove_dir_all(root.join("config")).unwrap();
         }
     });
@@ -173,7 +168,7 @@ fn a_commit_and_a_send_back_wait_for_the_repair_of_their_message() {
 
         // After the restart, the master reads the half message from its file.
         let master = history.master(0);
-        stop(history, master);
+        history.stop(master);
         history.apply(&Fault::Recover(master));
         history.idle(1_000);
         await_master(history);
@@ -255,7 +250,7 @@ fn the_metrics_name_a_repaired_file() {
         assert_eq!(report(history, slave).latest_repaired_file, None);
 
         let path = store_root(history, slave).join(NAMES[seed as usize % NAMES.len()]);
-        stop(history, slave);
+        history.stop(slave);
         if path.is_dir() {
             fs::write(path.join(format!("{:020}", 0)), [0; 6_000]).unwrap();
         } else {

@@ -23,6 +23,7 @@ use crate::client::Target;
 use crate::faults::Fault;
 use crate::history::History;
 use crate::ledger::ResourceKind;
+use crate::lost_tail::DURABLE_MS;
 use crate::topology::{Mode, ServerId, Topology};
 use crate::workload::Operation;
 
@@ -30,8 +31,6 @@ use crate::workload::Operation;
 const CASES: Range<u64> = 0..48;
 /// The time within which a group must have overcome the fault, or a change of its master.
 const RECOVERY_LIMIT_MS: u64 = 20_000;
-/// After this time, all members have written their files and have recorded the durable end.
-const DURABLE_MS: u64 = 2_000;
 const SYNC_FLUSH_TIMEOUT_MS: u32 = 5_000;
 /// The workload sends this many messages before the older version of the files is taken, and again
 /// afterwards. The log then has several files.
@@ -185,7 +184,7 @@ fn run(number: u64) {
     let settled = watch::Sender::new(None);
     let mut applications = history.start_applications(0, &APPLICATIONS, &settled, &[0]);
     write_state(history);
-    stop(history, victim);
+    history.stop(victim);
     let older_files = files::read_all(&history.cluster.servers[&victim].volume.root);
     history.apply(&Fault::Recover(victim));
     make_master(history, master);
@@ -195,7 +194,7 @@ fn run(number: u64) {
     let mut backlog = Backlog::create(history);
     history.idle(DURABLE_MS);
     if case.moment == Moment::Stopped {
-        stop(history, victim);
+        history.stop(victim);
     }
 
     let mut rng = Rng::with_seed(number);
@@ -284,7 +283,7 @@ fn assign_roles(history: &History, role: Role, number: u64) -> (ServerId, Server
 fn end_wait_for_repairs(history: &mut History, broker: ServerId, moment: Moment) {
     history.cluster.topology.gives_up_repairs = true;
     if moment == Moment::Stopped {
-        return stop(history, broker);
+        return history.stop(broker);
     }
 
     let admin = history.workload.clients.admin.clone();
@@ -320,11 +319,6 @@ fn write_state(history: &mut History) {
 
     consumers::send_tagged(history, MESSAGES_PER_ROUND);
     history.settle();
-}
-
-fn stop(history: &mut History, server: ServerId) {
-    history.apply(&Fault::Stop(server));
-    history.apply(&Fault::AwaitExits);
 }
 
 /// Waits until all members are in sync, and promotes `member` unless it is the master.
