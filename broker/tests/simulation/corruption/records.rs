@@ -213,10 +213,16 @@ fn a_dledger_leader_keeps_its_followers_while_a_state_record_awaits_repair() {
         }
 
         // A leader that steps down loads its state again. So both members then need the snapshot.
+        // Name the successor, because the leader could choose the member that was just killed.
         let addresses = members.map(|member| history.cluster.address(member));
-        for leader in addresses.clone() {
+        for (leader, successor) in addresses.clone().into_iter().zip([members[1], members[0]]) {
             let admin = history.workload.clients.admin.clone();
-            let transfer = async move { admin.dledger_transfer_leadership(&leader, None).await };
+            let target = format!("n{}", successor.ordinal());
+            let transfer = async move {
+                admin
+                    .dledger_transfer_leadership(&leader, Some(&target))
+                    .await
+            };
             let _ = history.cluster.block_on(transfer);
             history.idle(SYNC_MS);
         }
